@@ -1,5 +1,6 @@
 """All deliveries of one peer: routes events and reloads to the folders, and reports their problems."""
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
@@ -125,8 +126,15 @@ class Deliveries:
         return bool(self._destinations)
 
     def knows(self, real: Path) -> bool:
-        """Return whether something was delivered to this resolved path. Thread-safe, and does no I/O."""
-        return any(destination.entry_above(real) for destination in self._destinations.values())
+        """Return whether something was delivered to this resolved path. Thread-safe, and blocks."""
+        for destination in self._destinations.values():
+            path = destination.entry_above(real)
+            if path is None or (entry := destination.planner.entries.get(path)) is None:
+                continue
+            # A symlink in place of a delivered copy is a program's own, such as its next `last.ckpt`.
+            if entry.is_link or not os.path.islink(destination.folder / path):  # noqa: PTH114  never raises
+                return True
+        return False
 
     def content_at(self, real: Path) -> Target | None:
         """Return what was delivered to this resolved path."""

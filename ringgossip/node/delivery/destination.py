@@ -433,6 +433,8 @@ class Destination:
         mirrored = self._orders.is_mirrored(slot)
         if turn.before is not None and rule.once:
             await self._thread.call(partial(files.note_taken, path))
+        elif turn.before is not None and self._is_restored_original(turn.before):
+            await self._thread.call(partial(files.remove, path))  # An original is only forgotten.
         elif turn.before is not None and (mirrored or turn.before.is_away):
             is_recalled = any(waiter.recalls for waiter in turn.waiters)
             await self._thread.call(partial(files.note_deleted, path, mirrored and not is_recalled))
@@ -453,6 +455,10 @@ class Destination:
                 turn.record = place.record
                 turn.swap = place.swap.slots
                 turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))
+
+    def _is_restored_original(self, entry: Entry) -> bool:
+        """Return whether the file that stood in for our version has turned out to be an earlier one."""
+        return not entry.contents and self._engine.core.query.is_overtaken(entry.key)
 
     def _leads_to_database(self, entry: Entry | None) -> bool:
         """Return whether this is the link to a listed database whose file is still there."""

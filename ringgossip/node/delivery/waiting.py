@@ -221,6 +221,11 @@ class WaitForAll:
                     del self._missing[path]
                     break
 
+    def _why_late(self, record: Record) -> str:
+        if self._query.holds(record):
+            return "it has arrived; if an interrupted save is in its place, move that away"
+        return "it has not arrived; see `ringgossip explain`"
+
     def _due(self, folder: Destination, slot: Slot) -> list[Record]:
         return self._query.candidates(slot, folder.planner.entry(slot), trio.current_time(), all_here=True)
 
@@ -258,9 +263,7 @@ class WaitForAll:
                         f"no living node holds it; bring {best.origin} back, or go on without it"
                     )
                     return
-                self._missing[path] = (
-                    _obstacle(folder, slot) or "it has not arrived; see `ringgossip explain`"
-                )
+                self._missing[path] = _obstacle(folder, slot) or self._why_late(best)
                 with contextlib.suppress(RinggossipError):  # This starts the download, whatever `keep:` says.
                     await self._engine.request(
                         WaitRequest(slot.kind, best.name, best.origin, None, None, 0.0)

@@ -5,11 +5,12 @@ or the program may have deleted the last good checkpoint to make room for it.
 """
 
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import trio
 
+from ringgossip.content.order import numbers
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 from ringgossip.node.sharing.shares import Shares
@@ -38,6 +39,16 @@ class OwnSaves:
             names.mirror for folder in self._folders for names in self._shares.mirrors(folder.share.folder)
         )
         return [record for mirror in mirrors for record in mirror.last_good if record.kind == "models"]
+
+    def copies_of_links(self, there: Mapping[Path, Record]) -> dict[Path, str]:
+        """Return a warning for each folder that seems to have been a symlink on the previous trainer."""
+        folders = {path: record for path, record in there.items() if self._folders and record.is_folder}
+        steps = {record.root for path, record in folders.items() if numbers(path.name)}
+        return {
+            path: f"{path} is a copy of a checkpoint, not a symlink: `ln -sfn` needs it deleted first"
+            for path, record in folders.items()
+            if record.root in steps and not numbers(path.name) and not path.is_symlink()
+        }
 
     def require_whole(self, record: Record, path: Path) -> None:
         """Raise `OperationFailed` if an interrupted save has overwritten the version at `path`."""

@@ -33,6 +33,9 @@ from ringgossip.protocol.requests.answers import (
 )
 from ringgossip.results import Artifact, Version
 
+_MEETING_SECONDS = 10.0
+_MEETING_POLL = 0.5
+
 
 class VersionVerbs:
     """The verbs of one peer that choose among the versions of a name."""
@@ -141,6 +144,7 @@ class VersionVerbs:
         folders = self._deliveries.getting(kind)
         deadline = trio.current_time() + timeout
         own = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
+        await self._meet_members(timeout / 2)
         await own.judged(deadline)
         for record in own.last_good():
             is_matched = any(folder.planner.rule_for(record.key) for folder in folders)
@@ -151,7 +155,24 @@ class VersionVerbs:
         for found in there:
             own.require_whole(found.record, found.path)
         unread = self._query.first_read_warning(trio.current_time())
-        return [self._delivered(found, _thinner_warning(found, there) or unread) for found in there]
+        if not unread and self._query.may_be_outdated():
+            unread = (
+                "this node has reached no member since its start, so others may have newer files; "
+                "after a restore, see `ringgossip help recovery` before you resume"
+            )
+        links = own.copies_of_links({found.path: found.record for found in there})
+        return [
+            self._delivered(found, _thinner_warning(found, there) or links.get(found.path) or unread)
+            for found in there
+        ]
+
+    async def _meet_members(self, seconds: float) -> None:
+        """Give earlier members time to answer after a start. Requests wait only on a node with seeds."""
+        if self._query.seeds() or not self._query.may_be_outdated():
+            return
+        with trio.move_on_at(min(trio.current_time() + seconds, self._engine.started_at + _MEETING_SECONDS)):
+            while not self._query.contacts().is_settled:
+                await trio.sleep(_MEETING_POLL)
 
     def _delivered(self, found: Found, warning: str) -> Artifact:
         artifact = artifact_of(self._query.artifact(found.record), None)._replace(path=str(found.path))

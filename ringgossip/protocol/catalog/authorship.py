@@ -16,7 +16,8 @@ from an earlier data folder or a rollback, it is not published. Detecting one ne
 after every start such files wait for the first exchange. What is published before the catalog is known is
 judged again once it is. So a file from the first scan ends again if an earlier data folder had ended the same
 content, unless a user has published or pinned it since. A checkpoint folder that lacks files of another
-author's version gets stamp 0 too.
+author's version gets stamp 0 too. So does a version that our successor had not heard of when it saved a
+later one. A file that is older than the source of our own newest version is a leftover as well.
 """
 
 from collections import deque
@@ -28,13 +29,29 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.order import is_mirrored, is_older, mirror_series
 from ringgossip.content.parts import yields_to
-from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, anchor_of, make_record
+from ringgossip.content.record import (
+    NO_LIFE,
+    ArtifactKey,
+    Life,
+    Record,
+    anchor_of,
+    make_record,
+    publication_of,
+)
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
 from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, with_epoch, with_offload_mark
+from ringgossip.protocol.catalog.drafts import (
+    draft_of,
+    following,
+    has_gone_back,
+    is_clearly_later,
+    is_leftover,
+    with_epoch,
+    with_offload_mark,
+)
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused
@@ -217,7 +234,8 @@ class Authorship:
             reason = f"its file has changed since {key.text} expired: `ringgossip publish` it, then pin it"
             return [PublishRefused(draft.ticket, reason)]
         if self._is_own_leftover(known, draft):
-            return [Published(draft.ticket, known, unchanged=True, leftover=True)]
+            noted = self._flags.overtake(key, draft.root) if has_gone_back(draft, known) else []
+            return [*noted, Published(draft.ticket, known, unchanged=True, leftover=True)]
         if draft.forced or not self._same(known, draft):
             return self._write(key, draft, known, queue)
         is_offload = draft.life.offloaded or requested.life.has_offloaded_games
@@ -356,7 +374,7 @@ class Authorship:
             return False  # A log may have grown while that version was being published.
         if known.root == draft.root or self._catalog.unlisted(known) is Unlisted.NOT_PERMITTED:
             return False
-        is_from_elsewhere = self._is_detached(known) or is_rollback(known)
+        is_from_elsewhere = self._is_detached(known) or is_rollback(known) or has_gone_back(draft, known)
         is_valid = known.life.published_at > 0 and self._catalog.unlisted(known) is not Unlisted.RETIRED
         # A restore may give the old bytes a new mtime.
         is_old = is_leftover(draft.life, known) or self._flags.is_overtaken_content(known.key, draft.root)
@@ -497,14 +515,31 @@ class Authorship:
         records = filter(None, map(self._catalog.get, blind))
         return [effect for ours in records for effect in self._judged(ours, now)]
 
-    def rival_admitted(self, rival: Record, now: float) -> Out:
+    def rival_admitted(self, rival: Record, before: Record | None, now: float) -> Out:
         """Judge our leftover of this name again: our first exchange may have been with another newcomer."""
         ours = self._catalog.get(rival.key._replace(origin=self._signer.certificate.name))
         if ours is None:
             return []
+        is_news = before is None or publication_of(before) != publication_of(rival)
+        if is_news and self._outranks_later_save(ours, rival, now):
+            return self.publish(
+                replace(draft_of(REPUBLICATION, ours), forced=True, stamp=LEFTOVER_STAMP), now
+            )
         # Two ranks save at the same moment, so each signs before it hears of the other.
         is_in_doubt = ours.life.preexisting or self._has_fuller_rival(ours.key, ours.life, ours.size)
         return self._judged(ours, now) if is_in_doubt else []
+
+    def _outranks_later_save(self, ours: Record, rival: Record, now: float) -> bool:
+        """Return whether ours counts only because we saved more often while we were cut off."""
+        if not is_older(rival, ours) or rival.stamp == LEFTOVER_STAMP:
+            return False
+        if self._catalog.unlisted(ours) or self._catalog.unlisted(rival) or self.is_busy(ours.key):
+            return False
+        if rival != self._top(ours.kind, ours.name, but=ours.origin):
+            return False  # Giving way would uncover a third version.
+        if yields_to(rival.life.parts, rival.size, ours):
+            return False  # It is one rank's share of our checkpoint.
+        return is_clearly_later(rival, ours, self._wall(now)) and self._inventory.holds(ours)
 
     def _judged(self, ours: Record, now: float) -> Out:
         rival = self._top(ours.kind, ours.name, but=ours.origin)

@@ -169,9 +169,8 @@ class Choice:
         newest = self._catalog.get(delivered.key)
         if newest is None or newest not in listed or delivered.sequence <= self._history.ended_at(newest):
             return False
-        is_signed_again = newest.sequence > delivered.sequence and any(
-            content.root == newest.root.hex() for content in delivered.contents
-        )
+        roots = [content.root for content in delivered.contents] or [delivered.root]  # or the user's original
+        is_signed_again = newest.sequence > delivered.sequence and newest.root.hex() in roots
         if is_signed_again and is_older(newest, record):
             return False  # Its author has since found it to be thinner, or a leftover.
         return is_older(record, delivered)

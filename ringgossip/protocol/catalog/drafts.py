@@ -10,8 +10,11 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import position
 from ringgossip.content.record import EPOCH, Life, Record, is_jsonl_name, without_epoch
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.cluster_clock import MAX_SKEW
 from ringgossip.protocol.core import Draft
+
+_CLOCK_DOUBT = 5000  # milliseconds by which the clocks of two working machines may differ
 
 
 def draft_of(ticket: int, record: Record) -> Draft:
@@ -157,3 +160,17 @@ def is_leftover(life: Life, rival: Record) -> bool:
     # Records from older releases have no publication time. Keep their version current: that does less harm,
     # because the next change to our file replaces it anyway.
     return not theirs.published_at or life.modified_ns // 10**6 < theirs.published_at
+
+
+def has_gone_back(draft: Draft, known: Record) -> bool:
+    """Return whether a finished file is older than the one from which we made our newest version."""
+    if known.withdrawn or KINDS[known.kind].live or is_rollback(known):
+        return False
+    return draft.life.modified_ns < min(known.life.modified_ns, 10**6 * known.life.published_at)
+
+
+def is_clearly_later(rival: Record, ours: Record, wall: float) -> bool:
+    """Return whether the clocks say that `rival` is the later of two versions that no stamp relates."""
+    if not ours.life.published_at or is_leftover(rival.life, ours):
+        return False
+    return ours.life.published_at + _CLOCK_DOUBT < rival.life.published_at <= 1000 * wall + _CLOCK_DOUBT

@@ -92,6 +92,10 @@ class RememberedMembers:
                     return [Dial(entry.untried[0], None)]
         return []
 
+    def is_empty(self) -> bool:
+        """Return whether no other member is remembered."""
+        return not self._entries
+
     def all_failed(self) -> bool:
         """Return whether every remembered member was dialled in vain."""
         return all(entry.failed for entry in self._entries.values())

@@ -106,7 +106,7 @@ def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: floa
     out = result.effects
     for record, sender, before in result.records:
         if before is not None and _is_overtaken(m, before, record):
-            out += m.flags.overtake(before)
+            out += m.flags.overtake(before.key, before.root)
         # We know every record that this index wrote, so this one is from a lost disk, or from after a backup.
         out += m.flags.detach(record.key, record.sequence) if m.versions.is_ours(record) else []
         out.append(Persist(record, is_received=True))
@@ -151,7 +151,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     if record.origin == m.name:
         out += [] if sender is None else m.authorship.met(record, before, now)
     elif not KINDS[record.kind].live:
-        out += m.authorship.rival_admitted(record, now)
+        out += m.authorship.rival_admitted(record, before, now)
     if not listed:
         out += m.requests.entered(record, now)
         return out + ended(m, record, now)

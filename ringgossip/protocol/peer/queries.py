@@ -214,6 +214,11 @@ class Queries(MemberQueries):
             in_step=m.anti_entropy.in_step(),
         )
 
+    def may_be_outdated(self) -> bool:
+        """Return whether this node has had company, but has heard no member or bucket since its start."""
+        contacts = self.contacts()
+        return not (contacts.has_compared or contacts.has_read_bucket or self._m.remembered.is_empty())
+
     def join_failed(self) -> bool:
         """Return whether every seed and every remembered member was dialled in vain."""
         return self._m.membership.seeds_failed() and self._m.remembered.all_failed()

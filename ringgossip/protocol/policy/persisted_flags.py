@@ -64,9 +64,9 @@ class PersistedFlags:
         """Record that the file of this version is not here; with 0, that another has taken its name."""
         return self._put(DETACHED, key, sequence) if sequence else self._forget(DETACHED, key)
 
-    def overtake(self, ours: Record) -> list[Effect | Notice]:
-        """Record that this node has published a later version than `ours`, which this disk never had."""
-        return [] if self.is_overtaken(ours.key) else self._put(OVERTAKEN, ours.key, _number_of(ours.root))
+    def overtake(self, key: ArtifactKey, root: bytes) -> list[Effect | Notice]:
+        """Record that this node has published a later version than the file with `root` on this disk."""
+        return [] if self.is_overtaken(key) else self._put(OVERTAKEN, key, _number_of(root))
 
     def forget_overtaken(self, key: ArtifactKey) -> list[Effect | Notice]:
         """Record that this disk has published new content under a name."""

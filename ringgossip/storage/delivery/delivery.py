@@ -187,14 +187,19 @@ class Delivery:
         return Found(users)
 
     def _is_copy_of_earlier_model(self, users: Signature) -> bool:
-        """Return whether the user's file has stood in for a delivery, and is unchanged since.
+        """Return whether the user's file once was a delivery, or stood in for one, and is unchanged since.
 
-        It came with a disk image, say. In a shared folder, it may be an original instead.
+        It came with a disk image or a snapshot, say. In a shared folder, it may be an original instead.
         """
-        has_stood_in = not self._before.contents and self._before.signature == users
         is_shared = self._order.grace or self._order.published is not None
-        is_model_file = self._record.kind == "models" and not (self._folder / self._path).is_dir()
-        return has_stood_in and is_model_file and not is_shared
+        if is_shared or self._record.kind != "models":
+            return False
+        has_displaced_ours = self._before.contents and not self._order.once
+        earlier = self._batch.labelled(self._path) if has_displaced_ours else None
+        if earlier is not None and self._ownership.has(self._path, users, earlier):
+            return True
+        has_stood_in = not self._before.contents and self._before.signature == users
+        return has_stood_in and not (self._folder / self._path).is_dir()
 
     def _is_of_another_rank(self) -> bool:
         """Return whether the user's folder complements this version, by a rank's file that it lacks."""

@@ -157,6 +157,14 @@ def _entry_of_label(file: Path, path: str, ledgers: Collection[Path]) -> Entry |
     return parse_entry(json.dumps(fields)) if is_in_place else None
 
 
+def labelled_content(folder: Path, path: str, ledger: Path) -> Content | None:
+    """Return what its label says was once delivered to `path`. Blocks."""
+    with contextlib.suppress(*_UNREADABLE):
+        if entry := _entry_of_label(folder / path, path, [ledger]):
+            return entry.contents[0]
+    return None
+
+
 def entry_of_copied_link(folder: Path, path: str, key: ArtifactKey, source: Path) -> Entry | None:
     """Return an entry for a delivered link that has come here without its ledger, as by `rsync -a`.
 

@@ -1,0 +1,132 @@
+"""Trainers take over from each other, and volumes go back to snapshots. Real peers in virtual time."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from ringgossip.errors import TimedOut
+from tests.search import virtual_time
+from tests.search.machine import Machine
+from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
+
+MIRROR = {"share": [MODELS | {"mirror": True}]}
+PLAYER = {"deliver": [MODELS]}
+
+
+def last(machine: Machine) -> Path:
+    return machine.work / "models/last"
+
+
+async def train(trainer: Machine, text: str) -> None:
+    last(trainer).write_text(text)
+    virtual_time.touch(last(trainer))
+    await rest()
+
+
+async def restore_volume(start: Start, machine: Machine, *, trainer: Machine) -> None:
+    """Put the folders back to before the trainer's last save. The data folder stays."""
+    await train(trainer, "old")
+    snapshot = shutil.copytree(machine.work, machine.work.with_suffix(".snapshot"))
+    await train(trainer, "newer")
+    await machine.stop(cleanly=True)
+    shutil.rmtree(machine.work)
+    snapshot.rename(machine.work)
+    await start(machine)
+
+
+@on(a=MIRROR, b=PLAYER, c=MIRROR | PLAYER)
+async def test_next_trainer_publishes_its_link_in_place_of_a_delivered_copy(start: Start, a, b, c) -> None:
+    for trainer, step in (a, "step-1"), (c, "step-2"):
+        last(trainer).unlink(missing_ok=True)
+        last(trainer).symlink_to(step)
+        await save(trainer, f"models/{step}", text=step)
+        assert last(b).read_text() == step
+    assert last(c).is_symlink()
+
+
+def test_restored_delivery_gives_way_to_the_newest(tmp_path):
+    @on(a=MIRROR, b=PLAYER)
+    async def story(start: Start, a, b) -> None:
+        await restore_volume(start, b, trainer=a)
+        await rest()
+        assert last(b).read_text() == "newer"
+        assert (b.work / "models/.ringgossip-backup.last.superseded").read_text() == "old"
+
+    try:
+        os.setxattr(tmp_path, "user.probe", b"")
+    except (OSError, AttributeError):
+        pytest.skip("needs extended attributes")
+    story(tmp_path)
+
+
+@on(a=MIRROR | PLAYER, b=PLAYER)
+async def test_restored_volume_does_not_replace_the_newest_model(start: Start, a, b) -> None:
+    await restore_volume(start, a, trainer=a)
+    with pytest.raises(TimedOut, match="move it away"):
+        await a.peer.wait_for_all("models", timeout=30)
+    last(a).unlink()
+    await rest()
+    assert await everything(a) == ["last"]
+    assert last(a).read_text() == last(b).read_text() == "newer"
+    await train(a, "resumed")
+    assert last(b).read_text() == "resumed"
+
+
+@on(a=MIRROR | PLAYER, b=PLAYER, c=MIRROR | PLAYER)
+async def test_unsent_saves_do_not_outrank_the_next_trainer(start: Start, a, b, c) -> None:
+    await b.stop()
+    await c.stop()
+    for text in "unsent", "unsent too":
+        await train(a, text)
+    await a.stop()
+    await start(b)
+    await start(c)
+    await rest()
+    await train(c, "latest")
+    await start(a)
+    await rest()
+    assert [last(machine).read_text() for machine in (a, b, c)] == ["latest"] * 3
+
+
+@on(a=MIRROR | PLAYER, b=PLAYER)
+async def test_wait_warns_until_a_restarted_trainer_has_met_a_member(start: Start, a, b) -> None:
+    await train(a, "old")
+    await b.stop()
+    await a.stop()
+    await start(a)
+    [model] = await a.peer.wait_for_all("models")
+    assert "reached no member" in model.warning
+    await start(b)
+    await rest()
+    [model] = await a.peer.wait_for_all("models")
+    assert not model.warning
+
+
+@on(a=MIRROR, b=MIRROR | PLAYER)
+async def test_next_trainer_learns_that_a_link_has_become_a_folder(start: Start, a, b) -> None:
+    last(a).symlink_to("checkpoint-1")
+    await save(a, "models/checkpoint-1/weights")
+    models = await b.peer.wait_for_all("models")
+    assert [model.name for model in models if "not a symlink" in model.warning] == ["last/"]
+
+
+@on(a=MIRROR, b=MIRROR | PLAYER)
+async def test_wait_says_that_an_interrupted_save_is_in_the_way(start: Start, a, b) -> None:
+    await b.stop()
+    last(b).touch()
+    await train(a, "whole")
+    await start(b)
+    with pytest.raises(TimedOut, match="interrupted save"):
+        await b.peer.wait_for_all("models", timeout=30)
+
+
+@on(a=MIRROR | PLAYER, b=MIRROR | PLAYER)
+async def test_restarted_trainer_without_seeds_waits_for_the_others(start: Start, a, b) -> None:
+    await rest()
+    await a.stop(cleanly=True)
+    await train(b, "newer")
+    a.settings["seeds"] = []
+    await start(a)
+    assert await everything(a) == ["last"]
