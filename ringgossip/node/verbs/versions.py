@@ -143,6 +143,8 @@ class VersionVerbs:
         kind = normalise_kind(kind)
         folders = self._deliveries.getting(kind)
         deadline = trio.current_time() + timeout
+        with trio.move_on_at(deadline):
+            await self._shares.started.wait()
         own = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
         await self._meet_members(timeout / 2)
         await own.judged(deadline)
