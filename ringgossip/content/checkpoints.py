@@ -102,11 +102,6 @@ def kin_series(record: Record) -> int:
     return series_id(record.kind, f"\0kin\0{kin_of(record.name)}")
 
 
-def retracted_series(record: Record) -> int:
-    """Return the series of an end that says: any listed model of its kin replaces this one."""
-    return series_id(record.kind, f"\0retracted\0{kin_of(record.name)}")
-
-
 def all_series(record: Record) -> list[int]:
     """Return the series in which a version may replace others."""
     if record.kind == "models" and is_mirrored(record):
@@ -150,6 +145,10 @@ class Step(NamedTuple):
         name = final_name(name)
         counters = [_counters(part) for part in name.removesuffix("/").split("/")]
         return cls(template(name), counters, _run_of(checkpoint_of(name)), _RANK.findall(name))
+
+    def goes_back(self, old: "Step") -> bool:
+        """Return whether this is an earlier step of the same name, as after a resume that has failed."""
+        return self.template == old.template and self.counters < old.counters
 
     def succeeds(self, old: "Step") -> bool:
         """No part may go back: `run-2/step-1` is a new run. A folder also succeeds files published singly."""

@@ -5,14 +5,12 @@ import trio
 
 from ringgossip.storage.files.openers import has_writer
 from tests.node.test_mirror import REST, Run, on_peers
-from tests.node.test_mirror_companions import read, write
-from tests.search.programs import archive
+from tests.node.test_mirror_companions import read
 
 pytestmark = pytest.mark.linux
 ROWS = [
     ("step0-xk.pt", "step1-qz.pt", "step2-wy.pt", "step3-mv.pt"),
     ("loss=0.5-e0.pt", "loss=0.4-e1.pt", "loss=nan-e2.pt", "loss=0.3-e3.pt"),
-    ("net-800.pt", "net-900.pt", "net-1.pt", "net-2.pt"),
     ("epoch0-xk/", "epoch1-qz/", "epoch2-wy/", "epoch3-mv/"),
 ]
 
@@ -62,16 +60,9 @@ async def test_one_exchange_or_a_model_of_another_size_ends_nothing(run: Run) ->
 
 
 @on_peers()
-async def test_model_that_is_deleted_within_seconds_goes_unless_it_is_the_only_one(run: Run) -> None:
-    await run.save("step_1.pt")
-    need_visible_writers(run, "step_1.pt")
-    for name in ("step_2.pt", "final.pt"):
-        await write(run.folder, name, archive(name, 100, "at once"))
-    await trio.sleep(3)
-    assert run.delivered() == {"step_1.pt", "step_2.pt", "final.pt"}
-    await run.save(delete="step_2.pt final.pt")
-    assert run.delivered() == {"step_1.pt", "final.pt"}
-    assert list((run.b.data / "replicas").rglob("step_2.pt"))
+async def test_run_that_begins_again_does_not_end_the_trained_model(run: Run) -> None:
+    await rotate(run, [("net-800.pt", "net-900.pt", "net-1.pt", "net-2.pt")])
+    assert run.delivered() == {"net-900.pt", "net-2.pt"}
 
 
 @on_peers()

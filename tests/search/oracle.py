@@ -20,8 +20,6 @@ from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
-from ringgossip.content.checkpoints import kin_series, retracted_series
-from ringgossip.content.record import ArtifactKey
 from ringgossip.results import Artifact
 from ringgossip.simulation.explore.drawing import POINTER, Data
 from tests.search.files import (
@@ -63,16 +61,13 @@ def _rule(machine: Machine, kind: str, name: str) -> Data | None:
     return next((one for one in rules if one["kind"] == kind and fnmatch(name, one.get("match", "*"))), None)
 
 
-def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[object, ...], set[str]]:
-    """Return the expired checkpoints that a node keeps for `rollback`, by author, series and kind of end."""
+def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[str, str], set[str]]:
+    """Return the expired checkpoints that a node keeps for `rollback`, by author and series."""
     kept = {version.rpartition("@")[0] for version in kept_for_undo(machine)}
-    found: dict[tuple[object, ...], set[str]] = {}
+    found: dict[tuple[str, str], set[str]] = {}
     for artifact in known:
         if artifact.unlisted == "expired" and artifact.text in kept:
-            # The steps of a run that began again do not displace the last checkpoint of the run before.
-            end = machine.peer._engine.core.query.record(ArtifactKey.parse(artifact.text))
-            how = end.series == kin_series(end), end.series == retracted_series(end)
-            series = artifact.origin, re.sub(r"\d+", "*", artifact.name), how
+            series = artifact.origin, re.sub(r"\d+", "*", artifact.name)
             found.setdefault(series, set()).add(artifact.name.partition("/")[0])
     return found
 

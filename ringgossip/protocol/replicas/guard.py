@@ -35,7 +35,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.checkpoints import kin_series, retracted_series
+from ringgossip.content.checkpoints import kin_series
 from ringgossip.content.descent import descent, outlasts_expiry
 from ringgossip.content.extracts import extracted_from, is_extract
 from ringgossip.content.order import is_mirrored, position
@@ -379,7 +379,7 @@ class Guard:
             return False  # It has expired by age as well, or has another name now.
         if is_bundle(record) or self._versions.is_ours(record):
             return False
-        if newest.series in (kin_series(record), retracted_series(record)):
+        if newest.series == kin_series(record):
             return not self._has_kin_instead(record, newest)
         later = (other for other in self._inventory.of_series(record.series) if self._succeeds(other, record))
         if folder := record.name[: newest.life.folder_length]:
@@ -389,8 +389,6 @@ class Guard:
     def _has_kin_instead(self, record: Record, end: Record) -> bool:
         """Return whether we hold what replaces a model that `sharing/rotations.py` has ended."""
         kin = self._inventory.of_series(kin_series(record))
-        if end.series == retracted_series(record):
-            return any(not self._catalog.is_unlisted(other.key) for other in kin)
         later = [other for other in kin if self._succeeds(other, record)]
         folder = record.name[: end.life.folder_length]
         if not folder:

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import Step, checkpoint_of, kin_of, kin_series, retracted_series, step_of
+from ringgossip.content.checkpoints import Step, checkpoint_of, kin_series, step_of
 from ringgossip.content.order import is_mirrored, mirror_series, position
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Life, Record
@@ -103,7 +103,7 @@ class Mirror:
         self._of_lost_trainers: list[Record] = []
         self._ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
-        self._rotations = Rotations(listed)
+        self._rotations = Rotations()
         self._due = -math.inf
         self.is_tight = False
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
@@ -286,8 +286,6 @@ class Mirror:
             is_by_score = not by_name.folder and verdict.saves[0].was_rotated  # `succession.py` follows it.
             if is_by_score or not is_open or not all(map(is_mirrored, records)):
                 yield verdict
-            elif all(self._is_retracted(settling, record) for record in records):
-                yield verdict._replace(standing=Standing.REPLACED, series=retracted_series)
             else:
                 standing = max(self._standing_in_line(settling, record, last_copied) for record in records)
                 is_rotated = standing is not Standing.NO_SUCCESSOR
@@ -310,15 +308,6 @@ class Mirror:
         return (
             Standing.REPLACED if self._query.is_safe(newest, Purpose.ROTATION) else Standing.SUCCESSOR_UNSENT
         )
-
-    def _is_retracted(self, settling: Settling, record: Record) -> bool:
-        """Return whether a model was there only for a moment, beside a safe one of its kin that stays."""
-        if record.name not in self._rotations.retracted or record.name in settling.renames.pending:
-            return False
-        deleted_at = self._deleted[record.name].at
-        older = (name for name, seen in settling.seen.items() if seen.first_found < deleted_at)
-        kin = (self._finished(settling, name) for name in older if kin_of(name) == kin_of(record.name))
-        return any(self._query.is_safe(other, Purpose.ROTATION) for other in filter(None, kin))
 
     def _pointers_by_target(self) -> dict[str, set[ArtifactKey]]:
         pointers: dict[str, set[ArtifactKey]] = {}

@@ -5,21 +5,20 @@ A program that rotates checkpoints *exchanges* them: it saves one, and deletes o
 coincidence, so a line counts from its second. Deleting more names than were just saved is no exchange, so
 `rm -rf` and an unmounted disk start no line and continue none.
 
-A new name is *retracted* if it is deleted within seconds, without having replaced another. The settle time
-would have hidden it, had it not looked finished. Nothing here outlives a restart.
+A lower step never continues a line: a run that has begun again by mistake must not end the trained model.
+Nothing here outlives a restart.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from ringgossip.content.checkpoints import kin_of
+from ringgossip.content.checkpoints import Step, kin_of
 from ringgossip.content.parts import BULK, is_thinner
 from ringgossip.content.record import Record
 from ringgossip.protocol.sharing.settling import Seen, Settling
 
 _EXCHANGE_SECONDS: Final = 60.0  # for which a published name counts as just saved
-_RETRACT_SECONDS: Final = 5.0
 _HABIT: Final = 2  # exchanges
 _SLACK_BYTES: Final = 4096
 
@@ -41,13 +40,10 @@ def is_equivalent(new: Record, old: Record) -> bool:
 class Rotations:
     """Follows the names that come and go in one mirror of models."""
 
-    def __init__(self, is_listed: Callable[[str], object]) -> None:
-        self._is_listed = is_listed
-        self._unheard_of: set[str] = set()  # the names that were not listed when they appeared
+    def __init__(self) -> None:
         self._before: dict[str, Seen] = {}
         self._fresh: dict[str, Seen] = {}  # new names that have replaced none, the oldest first
         self._lines: dict[str, Line] = {}
-        self.retracted: set[str] = set()
 
     def line_of(self, name: str) -> Line | None:
         """Return the line in which a name was rotated, if that has become a habit."""
@@ -76,19 +72,15 @@ class Rotations:
             for name in names:
                 self._note_gone(name, heirs)
         self._before = dict(settling.seen)
-        self._unheard_of.intersection_update(self._fresh)
         self._lines = {
             name: line for name, line in self._lines.items() if name in deleted or name in self._before
         }
-        self.retracted = {name for name in self.retracted if name in deleted and name not in self._before}
 
     def _note_new(self, settling: Settling, now: float) -> None:
         for name, seen in settling.seen.items():
             if name not in self._before:
                 self._lines.pop(name, None)
                 self._fresh[name] = seen
-                if not self._is_listed(name):
-                    self._unheard_of.add(name)
         self._fresh = {
             name: seen
             for name, seen in self._fresh.items()
@@ -100,6 +92,8 @@ class Rotations:
         """Continue a name's line with the likeliest of `heirs`, and take that one out of the list."""
         old = self._before[name]
         later = [heir for heir in heirs if self._fresh[heir].first_found > old.first_found]
+        step = Step.of("models", name)
+        later = [heir for heir in later if not Step.of("models", heir).goes_back(step)]
         if later:
             heir = min(
                 later[::-1], key=lambda heir: abs(self._fresh[heir].signature.size - old.signature.size)
@@ -111,5 +105,3 @@ class Rotations:
             line.exchanges += 1
         elif name in self._lines:
             self._lines[name].newest = ""
-        elif name in self._unheard_of and old.last_found < old.first_found + _RETRACT_SECONDS:
-            self.retracted.add(name)
