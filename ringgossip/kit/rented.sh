@@ -16,7 +16,7 @@
 #
 # `ringgossip token AUTHORITY --ephemeral --reads models --seeds HOST:PORT` prints the TOKEN with which the machine
 # joins the cluster. With `--reads models` its owner cannot download the games of other nodes.
-# RINGGOSSIP_PACKAGE is a ringgossip wheel, source path or git URL, as accepted by `pip install`.
+# RINGGOSSIP_PACKAGE is a ringgossip wheel, source path or git URL, as accepted by `pip install`. Change it to upgrade.
 # The peer advertises the public address to which the provider maps port 7946.
 set -u
 deliver=(--deliver models=./checkpoints)
@@ -50,16 +50,35 @@ make_environment() {
         "$prefix/env/bin/python" -m ensurepip > /dev/null
 }
 
+# Print a checksum of RINGGOSSIP_PACKAGE, because a URL may contain a password.
+package_id() {
+    cksum <<< "$RINGGOSSIP_PACKAGE"
+}
+
+# Return whether our own installation is in use, and did not come from RINGGOSSIP_PACKAGE.
+has_other_package() {
+    [ -n "${RINGGOSSIP_PACKAGE:-}" ] && [ "$(command -v ringgossip)" -ef "$prefix/env/bin/ringgossip" ] &&
+        ! grep -qsxF "$(package_id)" "$prefix/package"
+}
+
+install_package() {
+    "$prefix/env/bin/python" -m pip install --quiet "$RINGGOSSIP_PACKAGE" || return
+    package_id > "$prefix/package" || true
+}
+
 install_ringgossip() {
     : "${RINGGOSSIP_PACKAGE:?set it to the wheel, source path or git URL of ringgossip}"
     # Another script on this machine may be installing. Without flock, go on all the same.
     mkdir -p "$prefix" && exec 9> "$prefix/lock" && flock 9 2> /dev/null
+    if has_other_package && ! install_package; then
+        echo "warning: RINGGOSSIP_PACKAGE could not be installed: the earlier installation runs instead" >&2
+    fi
     [ ! -x "$prefix/bin/ringgossip" ] || return 0
     if ! make_environment; then
         echo "ringgossip needs Python 3.11 or later, and none could be installed: add one to the image" >&2
         return 1
     fi
-    "$prefix/env/bin/python" -m pip install --quiet "$RINGGOSSIP_PACKAGE" || return
+    install_package || return
     mkdir -p "$prefix/bin" && ln -sf "$prefix/env/bin/ringgossip" "$prefix/bin/" || return
     [ -n "${RINGGOSSIP_PREFIX:-}" ] || [ ! -w /usr/local/bin ] || ln -sf "$prefix/bin/ringgossip" /usr/local/bin/
 }
@@ -228,7 +247,7 @@ is_main_process() {
 
 trap 'exit 143' TERM INT # A container's first process ignores the signals that it does not handle.
 export PATH="$PATH:$prefix/bin"
-if ! command -v ringgossip > /dev/null; then
+if ! command -v ringgossip > /dev/null || has_other_package; then
     install_ringgossip &
     wait $! || exit 1
 fi

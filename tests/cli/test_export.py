@@ -338,6 +338,28 @@ def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
     assert (tmp_path / ".ringgossip-program/bin/ringgossip").exists()
 
 
+def test_start_script_installs_a_changed_package_once_and_runs_on_if_that_fails(
+    tmp_path: Path, capsys: Captured
+) -> None:
+    (tmp_path / "onstart.sh").write_text(exported(capsys, "vast"))
+    (tmp_path / "env/bin").mkdir(parents=True)
+    (tmp_path / "bin").symlink_to("env/bin")
+    for name, body in (("python", 'echo "${@: -1}"; [ "${@: -1}" != gone ]'), ("ringgossip", 'echo "$1"')):
+        (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{body}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    around = {"PATH": f"{tmp_path}/bin:{os.defpath}", "RINGGOSSIP_PREFIX": tmp_path, "RINGGOSSIP_DATA": "d"}
+
+    def calls(package: str) -> list[str]:
+        variables = around | {"RINGGOSSIP_PACKAGE": package}
+        command = ["bash", "onstart.sh", "--stay"]
+        return subprocess.check_output(command, cwd=tmp_path, env=variables, text=True).split()
+
+    assert calls("new") == ["new", "peer"]
+    assert calls("new") == calls("") == ["peer"]
+    assert calls("gone") == calls("gone") == ["gone", "peer"]
+    assert calls("old") == ["old", "peer"]
+
+
 # A peer that its job stops, as a signal to all processes would.
 SIGNALLED = r"""#!/bin/bash
 case "$1" in
