@@ -183,13 +183,15 @@ class Shards:
 
 
 def _replace_without_index(shards: list[Record], index: Record) -> bool:
-    """Return whether another author has replaced these shards, and may never publish their index.
+    """Return whether an older release has replaced these shards, and may never publish their index.
 
     Up to 0.5.0, a trainer skips an index with the bytes that were delivered. No version of it is `undoable`.
     """
     authors = {shard.origin for shard in shards}
-    if len(authors) > 1 or index.origin in authors or any(shard.life.undoable for shard in shards):
+    if len(authors) > 1 or any(shard.life.undoable for shard in shards):
         return False
+    if index.origin in authors and not index.life.undoable:
+        return False  # Its author has not gone back, but has `versions: 1`.
     return all(shard.life.published_at > index.life.published_at for shard in shards)
 
 

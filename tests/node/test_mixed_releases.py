@@ -24,6 +24,18 @@ async def test_shards_follow_a_trainer_that_publishes_no_index(start: Start, a, 
     assert len(await everything(c)) == 3 and (c.work / "models" / INDEX).exists()
 
 
+@on(a=MIRROR, c={"deliver": [MODELS]})
+async def test_shards_follow_their_trainer_when_it_goes_back(start: Start, a, c) -> None:
+    for name in (*SHARDS, INDEX):
+        await write(a.work / "models", name, b"{}")
+    await rest()
+    for name, expected in zip(SHARDS, (b"{}", b"later")):
+        await write(a.work, name, b"later")
+        await a.peer.publish("models", a.work / name, name=name, replace=True)
+        await rest()
+        assert [(c.work / "models" / shard).read_bytes() for shard in SHARDS] == [expected] * 2
+
+
 @on(a=MIRROR, b={}, c={"deliver": [MODELS]})
 async def test_checksum_follows_a_trainer_that_publishes_no_bundle(start: Start, a, b, c) -> None:
     for name in ("best", "best.sha256"):
