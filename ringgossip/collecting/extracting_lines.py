@@ -1,7 +1,7 @@
 """Write the extract of a JSON Lines file: the lines of one version that a later version lacks.
 
-Like every extract it is a database, here with one table `lines(number, line)`. A filter keeps the order of
-the lines, so both files are read once, side by side. A line that was moved may be copied needlessly.
+Like every extract it is a database, here with one table `lines(number, line)`. Lines are paired by their
+hashes, in a temporary database, so the later version may also have edited, inserted or moved some.
 """
 
 import sqlite3
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from ringgossip.collecting.extracting import require_small
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.errors import OperationFailed
 
 _MAX_LINE_BYTES: Final = 64 << 20  # A longer line takes several rows.
@@ -25,7 +26,7 @@ def write_line_extract(
     with closing(sqlite3.connect(target)) as extract:
         extract.execute("PRAGMA journal_mode = OFF")
         extract.execute("CREATE TABLE lines(number INTEGER PRIMARY KEY, line TEXT)")
-        for number, line in _lacking_lines(earlier, later, stop):
+        for number, line in _lacking_lines(extract, _lines(earlier, stop), _lines(later, stop)):
             lacking += 1
             size += len(line)
             require_small(size, max_bytes)
@@ -42,13 +43,24 @@ def write_line_extract(
 
 
 def _lacking_lines(
-    earlier: BinaryIO, later: BinaryIO, stop: Callable[[], bool]
+    database: sqlite3.Connection, earlier: Iterator[bytes], later: Iterator[bytes]
 ) -> Iterator[tuple[int, bytes]]:
-    next_kept = later.readline(_MAX_LINE_BYTES)
-    for number, line in enumerate(iter(partial(earlier.readline, _MAX_LINE_BYTES), b""), 1):
+    database.execute("CREATE TEMP TABLE unpaired(hash PRIMARY KEY, copies) WITHOUT ROWID")
+    add = "INSERT INTO unpaired VALUES(?, 1) ON CONFLICT(hash) DO UPDATE SET copies = copies + 1"
+    take = "UPDATE unpaired SET copies = copies - 1 WHERE hash = ? AND copies > 0"
+    database.executemany(add, map(_key, later))
+    for number, line in enumerate(earlier, 1):
+        taken = database.execute(take, _key(line)).rowcount
+        if not taken:
+            yield number, line
+
+
+def _key(line: bytes) -> tuple[bytes]:
+    return (hash_bytes(line)[:16],)
+
+
+def _lines(file: BinaryIO, stop: Callable[[], bool]) -> Iterator[bytes]:
+    for line in iter(partial(file.readline, _MAX_LINE_BYTES), b""):
         if stop():
             raise OperationFailed("the peer is stopping")
-        if line == next_kept:
-            next_kept = later.readline(_MAX_LINE_BYTES)
-        else:
-            yield number, line
+        yield line

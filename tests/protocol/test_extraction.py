@@ -1,5 +1,7 @@
 """Which predecessors a short disk extracts, and what must hold before one goes."""
 
+from dataclasses import replace
+
 import pytest
 
 from ringgossip.config.settings import Keep, RetentionRule
@@ -106,6 +108,14 @@ def test_failure_is_reported_and_does_not_hold_up_other_versions(is_final):
     node.extraction.failed(node.begin(), "no such collation", 0.0, is_final=is_final)
     assert node.begin(1.0).predecessor == node.second and node.warns()
     assert node.begin(100.0).predecessor == (node.second if is_final else node.first)
+
+
+def test_failure_against_a_half_written_successor_is_not_final():
+    node = Holder()
+    job = node.begin()
+    node.m.versions.retain(half_written := replace(job.successor, size=0))
+    node.extraction.failed(job._replace(successor=half_written), "too large", 0.0, is_final=True)
+    assert node.begin(1.0) == job
 
 
 def test_older_release_that_wants_games_prevents_extracts(monkeypatch):

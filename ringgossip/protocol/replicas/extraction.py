@@ -53,6 +53,7 @@ class _Failure(NamedTuple):
     reason: str
     retry_at: float
     delay: float
+    successor: Record
 
 
 class _Attempts(NamedTuple):
@@ -202,7 +203,7 @@ class Extraction:
 
     def _obstacle(self, record: Record, now: float) -> str:
         failure = self._failures.get(record)
-        if failure is not None and now < failure.retry_at:
+        if failure is not None and now < failure.retry_at and not self._was_unfinished(record, failure):
             return failure.reason
         if not self._may_publish(record.kind, extract_name(record)):
             return f"this node may not publish its deleted rows as {extract_name(record)}"
@@ -211,6 +212,11 @@ class Extraction:
             if selects(member, record) and not self._context.placement.has_ability(member.peer, BACKUPS):
                 return f"{member.name} needs an upgrade, or it would deliver the deleted games again"
         return ""
+
+    def _was_unfinished(self, record: Record, failure: _Failure) -> bool:
+        """Return whether the successor was caught while its file was rewritten, and has been completed."""
+        enough = record.size - record.size // _MIN_GAIN
+        return any(failure.successor.size < enough <= nearest.size for nearest in self._later(record)[:1])
 
     # --- results ----------------------------------------------------------------------------------
 
@@ -232,11 +238,13 @@ class Extraction:
         return [removal]
 
     def failed(self, job: ExtractJob, reason: str, now: float, *, is_final: bool) -> None:
-        """Keep the predecessor. After a final failure, only a restart tries again."""
+        """Keep the predecessor. After a final failure, it takes a restart or a larger successor."""
         self._versions.release(job.successor)
         before = self._failures.get(job.predecessor)
         delay = _RETRY if before is None else min(2 * before.delay, _MAX_RETRY)
-        self._failures[job.predecessor] = _Failure(reason, NEVER if is_final else now + delay, delay)
+        self._failures[job.predecessor] = _Failure(
+            reason, NEVER if is_final else now + delay, delay, job.successor
+        )
 
     def problems(self) -> list[Problem]:
         """Return a warning while the disk needs the room of predecessors that stay whole."""
