@@ -83,6 +83,12 @@ def test_other_formats_are_refused(author: Author, start: bytes) -> None:
         author.publish()
 
 
+def test_file_that_was_truncated_under_its_writer_gets_a_remedy(author: Author) -> None:
+    author.append(bytes(5000) + games(1))
+    with pytest.raises(ArtifactRefused, match="let it append"):
+        author.publish()
+
+
 @pytest.mark.linux
 @pytest.mark.parametrize("deltas", [False, True])
 def test_append_costs_the_appended_bytes(author: Author, monkeypatch, deltas: bool) -> None:

@@ -34,8 +34,13 @@ def why_not_lines(start: bytes) -> str | None:
     for magic, program in _COMPRESSED.items():
         if start.startswith(magic):
             return f"is compressed with {program}, so it is not JSON Lines or SQLite: unpack it"
+    if start.startswith(b"\0"):
+        return (
+            "begins with zero bytes, so it is not JSON Lines: if it was truncated under its writer, "
+            "stop that, remove them with `tr -d '\\0'`, and let it append (`>>`, or mode \"a\")"
+        )
     if problem := check_start(start):
-        return f"{problem}, so it is not JSON Lines"
+        return f"{problem}, so it is not JSON Lines: remove what precedes the first game"
     if _SPREAD.match(start[:_START_BYTES].removeprefix(codecs.BOM_UTF8).lstrip()):
         return "is pretty-printed JSON, not JSON Lines: write each game on one line, as `jq -c` does"
     return None
