@@ -169,6 +169,7 @@ class Store:
         self.listing = self._holdings.copies.listing
         self.deleted_sources = self._sources.sweep
         self.set_tight = self._holdings.files.set_tight
+        self.note_shared = self._holdings.files.note_shared
         self.may_adopt = self._strays.may_have
         self.stray_keys = self._strays.keys
         self.stray_paths = self._strays.paths

@@ -517,6 +517,7 @@ async def names(
 ) -> list[str]:
     row = PublishedFile(LOOK, root, {"entries": 5})
     store: Any = SimpleNamespace(
+        note_shared=lambda folder: None,
         published_sources=lambda kind, folder: {"a.pth": row},
         serves=lambda record, path, signature: serves and path == FOLDER / "a.pth",
     )

@@ -62,6 +62,7 @@ class SharedNames:
         """
         share, store, index = settling.share, self._engine.store, self._engine.pools.index
         folder, sources, done = share.folder.absolute(), dict[str, PublishedFile](), {}
+        await index.call(partial(store.note_shared, folder))
         if not share.as_:
             await self._end_lone_metadata(found)
             with suppress(StoreError):  # Then every file is read and published as usual.

@@ -13,6 +13,8 @@ from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
 from ringgossip.filters import Globs, globs_of
 
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
+# Names of the file system itself. NFS and FUSE rename a file that is deleted while it is open.
+_OF_THE_SYSTEM: Final = (f".nfs{'[0-9a-f]' * 4}*", ".fuse_hidden*", "lost+found")
 # Names that programs give to what they have not finished writing, each with the text by which a `match:`
 # pattern asks for them.
 TEMPORARY: Final = {
@@ -34,7 +36,8 @@ class Selection:
     def __init__(self, match: Globs, exclude: Iterable[str] = ()) -> None:
         globs = globs_of(match)
         temporary = [name for name, mark in TEMPORARY.items() if not any(mark in glob for glob in globs)]
-        patterns = [f"{RESERVED}*", *temporary, *(pattern.removesuffix("/") for pattern in exclude)]
+        excluded = [pattern.removesuffix("/") for pattern in exclude]
+        patterns = [f"{RESERVED}*", *_OF_THE_SYSTEM, *temporary, *excluded]
         self._match = re.compile("|".join(map(translate, globs))).match
         self._prefixes = [re.split(r"[*?[]", glob)[0] for glob in globs]
         self._by_name = re.compile("|".join(translate(one) for one in patterns if "/" not in one)).match

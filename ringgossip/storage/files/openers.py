@@ -24,6 +24,7 @@ _fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux
 _OVERLAY: Final = 0x794C7630
 _LOCAL: Final = (_OVERLAY, 0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
 _ZFS: Final = 0x2FC12FC1
+_NFS_AND_FUSE: Final = (0x6969, 0x65735546)
 _PROC = Path("/proc")
 _POLL_SECONDS: Final = 0.01
 _MAX_LISTINGS: Final = 10  # of /proc, while new processes keep appearing
@@ -92,6 +93,14 @@ def is_local(fd: int) -> bool:
 
 def is_zfs(fd: int) -> bool:
     return _file_system(fd) == _ZFS
+
+
+def hides_open_files(folder: Path) -> bool:
+    """Return whether a file that is deleted here while it is open may stay, under a name like `.nfs0001`."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, fd := os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        return _file_system(fd) in _NFS_AND_FUSE
+    return False
 
 
 def refuses_lease(fd: int, kind: int) -> bool:

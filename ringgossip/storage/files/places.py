@@ -20,6 +20,7 @@ from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.storage.files.disk import SIGNATURE_BYTES, AnyFile, ChunkChanged, Handle, Signature
 from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, survey
+from ringgossip.storage.files.openers import hides_open_files
 
 MAX_OPEN: Final = 256  # descriptors cached for serving chunks
 # After this, a replica is closed. Each new backup holder reads some databases of gone authors, once.
@@ -73,6 +74,7 @@ class Place:
     entry_signatures: bytes = b""  # packed; set for a folder that has been inspected
     is_database: bool = False
     deleted: bool = False  # The user deleted the file, so it exists only while we hold it open.
+    blocks_removal: bool = False  # While it is open, the user cannot remove its folder.
     descriptors: int = 1  # file descriptors held by its open handle
     used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
     read_at: float = -math.inf  # when its cached handle was last used, likewise
@@ -230,6 +232,20 @@ class OpenFiles:
         self._handles: OrderedDict[Place, Handle[AnyFile]] = OrderedDict()
         self._lock = Lock()
         self._tight: list[Path] = []  # once for each entry that shares it
+        self._shared: frozenset[Path] = frozenset()
+
+    def note_shared(self, folder: Path) -> None:
+        """Note a shared folder, whose subfolders a trainer may remove at any time. Blocks."""
+        paths = {folder.absolute(), Path(os.path.realpath(folder))}
+        with self._lock:
+            self._shared |= paths
+
+    def _blocks_removal(self, place: Place) -> bool:
+        """Return whether an open descriptor would make the user's `rmtree` fail, as on NFS. Blocks."""
+        if place.kind is not PlaceKind.USER:
+            return False
+        is_in_folder = place.listing is not None or not self._shared.isdisjoint(place.path.parent.parents)
+        return is_in_folder and hides_open_files(place.path.parent)
 
     def set_tight(self, folder: Path, is_tight: bool) -> None:
         """Begin or end keeping none of the user's files below a folder open, so that deletions free space."""
@@ -250,19 +266,20 @@ class OpenFiles:
                 self._handles.move_to_end(place)
                 place.read_at = monotonic()
                 return handle
-            if self._is_tight(place):
+            if place.blocks_removal or self._is_tight(place):
                 return _OpenWhileUsed(place)
         return self.put(place, place.open())
 
     def put(self, place: Place, handle: Handle[AnyFile]) -> Handle[AnyFile]:
         """Cache an open handle; if two threads opened the place at once, the first handle wins."""
         evicted = []
+        place.blocks_removal = self._blocks_removal(place)
         with self._lock:
             known = self._handles.get(place)
             if place.forgotten:
                 # Dropped while being opened. An open handle would keep its disk space allocated.
                 evicted.append(handle)
-            elif self._is_tight(place):
+            elif place.blocks_removal or self._is_tight(place):
                 evicted.append(handle)
                 known = _OpenWhileUsed(place)
             elif known is None:
