@@ -81,8 +81,8 @@ async def _watch(
             answered = trio.current_time()
             for text, seconds in notices:
                 if text not in seen:
-                    seen.add(text)
                     noticed(text, seconds)
+            seen = {text for text, _ in notices}  # A notice may be cancelled, and come again.
         await trio.sleep(interval)
 
 

@@ -227,3 +227,17 @@ async def test_each_notice_and_an_unavailable_provider_are_reported_once(metadat
 async def test_watcher_returns_at_once_when_nothing_is_configured() -> None:
     with trio.fail_after(TIMEOUT):
         await watch_termination(Termination(), None, None)  # type: ignore[arg-type]
+
+
+@pytest.mark.trio
+async def test_notice_that_was_cancelled_counts_again(nursery, monkeypatch, tmp_path) -> None:
+    answers = [[("going", None)], [("going", None)], [], [("going", None)], [], []]
+    monkeypatch.setattr(termination, "_file_notices", lambda _: answers.pop(0) if answers else [])
+    texts = []
+
+    async def noticed(text: str, _: float | None) -> None:
+        texts.append(text)
+
+    nursery.start_soon(watch_termination, Termination(file=tmp_path, every_seconds=0.1), noticed, print)
+    await until_async(lambda: not answers)
+    assert texts == ["going", "going"]

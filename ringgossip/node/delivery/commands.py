@@ -3,6 +3,7 @@
 import contextlib
 import math
 import os
+import select
 import shlex
 import signal
 import subprocess
@@ -30,6 +31,7 @@ _EARLY_POLL: Final = 0.1
 # The newest match's command waits at most this long for older matches. After later ones it runs again.
 _LAST_SECONDS: Final = 30.0
 _STDERR: Final = 2
+_MAX_LOGGED_BYTES: Final = 2000
 _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")  # systemd's, for the peer alone
 
 
@@ -190,12 +192,15 @@ async def _execute(rule: DeliverRule, run: Run) -> str:
         "RINGGOSSIP_ORIGIN": run.key.origin,
         "RINGGOSSIP_SEQUENCE": str(run.sequence),
     }
+    output = _STDERR if _has_reader() else subprocess.DEVNULL
+    captured = _captured_bytes()
     try:
         # No pipes: a program that the command starts in the background would inherit them, and get SIGPIPE.
         process = await trio.lowlevel.open_process(
             rule.run,
             stdin=subprocess.DEVNULL,
-            stdout=_STDERR,
+            stdout=output,
+            stderr=output,
             cwd=rule.folder,
             env=environment,
             start_new_session=True,
@@ -205,12 +210,39 @@ async def _execute(rule: DeliverRule, run: Run) -> str:
     try:
         with trio.move_on_after(rule.run_timeout_seconds):
             code = await process.wait()
+            if code:
+                _log_captured(since=captured)
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
             return f"failed with {how}; its output is in the peer's log" if code else ""
         return f"was killed after {rule.run_timeout_seconds:g} s; see `run_timeout_seconds`"
     finally:
         if process.returncode is None:
             await _kill_group(process)
+
+
+def _has_reader() -> bool:
+    """Return False if our terminal or pipe is closed: a command would then fail at its first output."""
+    poll = select.poll()
+    poll.register(_STDERR, select.POLLOUT)
+    return not any(events & (select.POLLHUP | select.POLLERR) for _, events in poll.poll(0))
+
+
+def _captured_bytes() -> int:
+    """Return the size of our standard error if that is a file without a name, as in an embedded peer."""
+    with contextlib.suppress(OSError):
+        status = os.fstat(_STDERR)
+        return 0 if status.st_nlink else status.st_size
+    return 0
+
+
+def _log_captured(since: int) -> None:
+    """Log the end of a command's output, if the user could not read it otherwise."""
+    end = _captured_bytes()
+    start = max(since, end - _MAX_LOGGED_BYTES)
+    if start < end:
+        with contextlib.suppress(OSError):
+            for line in os.pread(_STDERR, end - start, start).decode(errors="replace").splitlines():
+                log.warning("run: %s", line)
 
 
 async def _kill_group(process: trio.Process) -> None:
