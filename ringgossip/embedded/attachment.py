@@ -50,6 +50,7 @@ _NOTICE_SECONDS = 2.0  # how long to wait for the peer's exit reason after a con
 _RESTART_INTERVAL = 10.0  # minimum seconds between automatic starts, which slows a crash loop
 _MAX_RESTART_INTERVAL = 300.0
 _RESTART_SPREAD = 3.0  # seconds over which other programs spread their attempts, so that few start a process
+_ENDING_POLL = 0.1  # seconds between two requests to a peer that is shutting down
 _END_SECONDS = 20.0  # shutdown timeout of a peer, in addition to its drain time
 
 _RESTARTED = "the next call starts it again"
@@ -174,11 +175,7 @@ class Attachment:
             )
         connection = None
         try:
-            connection = Connection(self.data)
-            connection.send({"call": "attach", "with": {"program": self._key}})
-            reply = connection.receive(SILENCE)
-            if "error" in reply:
-                raise unpack_error(reply["error"])
+            connection, reply = _request_attachment(self.data, self._key)
             if version not in (None, reply["progress"].get("config")):
                 raise PeerGone("a different peer answered")
             client = _QuickClient(self.data, self._key)
@@ -349,6 +346,21 @@ class Attachment:
                     process.kill()
             connection.hang_up()
             self._release()
+
+
+def _request_attachment(data: str, program: str) -> tuple[Connection, Mapping[str, Any]]:
+    """Return the connection and the peer's reply. Waits out a peer that hands over its data at its end."""
+    while True:
+        with contextlib.ExitStack() as stack:
+            connection = stack.enter_context(contextlib.closing(Connection(data)))
+            connection.send({"call": "attach", "with": {"program": program}})
+            reply = connection.receive(SILENCE)
+            if "error" not in reply:
+                stack.pop_all()
+                return connection, reply
+        if not isinstance(error := unpack_error(reply["error"]), PeerGone):
+            raise error
+        time.sleep(_ENDING_POLL)
 
 
 def _read_until_end(connection: Connection) -> Ending:
