@@ -18,7 +18,7 @@ from ringgossip.content.kinds.zips import read_directory, read_head
 _ZIP: Final = b"PK\x03\x04"
 _PICKLES: Final = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")  # Older protocols have no header.
 _STOP: Final = b"."
-_SAMPLE_BYTES: Final = 1 << 16
+_BLOCK_BYTES: Final = 1 << 16
 _MAX_INDEX_BYTES: Final = 4 << 20  # of `data.pkl`: about 30,000 tensors
 _MAX_OPCODES: Final = 1_000_000
 _MIN_OPCODES: Final = 3  # Any file may begin with fewer by chance.
@@ -36,10 +36,11 @@ _LENGTH_BYTES: Final = {
 
 
 def is_blank(file: BinaryIO, size: int) -> bool:
-    """Return whether a file is empty, or has only zeros at its start, middle and end."""
-    for offset in (0, size // 2, max(0, size - _SAMPLE_BYTES)):
+    """Return whether a file is empty, or has only zeros."""
+    for offset in range(0, size, _BLOCK_BYTES):
         file.seek(offset)
-        if file.read(_SAMPLE_BYTES).strip(b"\0"):
+        block = file.read(_BLOCK_BYTES)
+        if block != bytes(len(block)):
             return False
     return True
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from ringgossip.content.kinds.stumps import why_stump
+from ringgossip.content.kinds.stumps import is_blank, why_stump
 
 
 class Pickler(pickle.Pickler):
@@ -68,3 +68,10 @@ def test_torch_file_without_a_zip_needs_each_storage_once():
     index = b"\x80\2(" + first + again + again.replace(b"\1a", b"\1b") + b"l."
     whole = head + index + pickle.dumps(["a", "b"], 2) + bytes(2 * (8 + 40))
     assert why(whole[:-1]) and not why(whole)
+
+
+def test_one_value_anywhere_makes_a_file_not_blank() -> None:
+    content = bytearray(1 << 20)
+    assert is_blank(BytesIO(content), len(content))
+    content[300_000] = 1
+    assert not is_blank(BytesIO(content), len(content))
