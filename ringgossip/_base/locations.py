@@ -20,7 +20,14 @@ def default_data() -> Path:
     """Return the default data folder of a peer that has no node.yaml."""
     if os.geteuid() == 0:
         return ROOT_DATA
-    return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "ringgossip"
+    return Path(os.environ.get("XDG_DATA_HOME") or _home() / ".local/share") / "ringgossip"
+
+
+def _home() -> Path:
+    try:
+        return Path.home()
+    except RuntimeError:  # A container's user may have neither HOME nor an entry in /etc/passwd.
+        return Path("/")  # as a shell reads "$HOME/"
 
 
 def user_data(user: str) -> Path:

@@ -182,7 +182,7 @@ class Joining:
         """
         if path is None:
             named = self._data or os.environ.get("RINGGOSSIP_DATA", "").strip()
-            return Path(named or default_data()).expanduser().absolute()
+            return Path(os.path.expanduser(named or default_data())).absolute()  # noqa: PTH111
         config = draft_config(read, path, self._data, cluster="unknown", node="unnamed")
         before = joined_before(config.data / CREDENTIALS)
         if config.origin("node").startswith(path.name) and config.node != (before and before.name):

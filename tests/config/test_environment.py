@@ -64,3 +64,11 @@ def test_rented_container_advertises_its_mapped_address(nodes: Any) -> None:
     assert load_config(None, said | {"RINGGOSSIP_LISTEN": "0.0.0.0:7950"}).advertise == ()
     told = load_config(None, said | {"RINGGOSSIP_ADVERTISE": "10.0.0.5:7946"})
     assert told.advertise == (Address("10.0.0.5", 7946),)
+
+
+def test_user_without_a_home_has_a_default_data_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("HOME", "XDG_DATA_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("os.geteuid", lambda: 54321)
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    assert default_data() == Path("/.local/share/ringgossip")
