@@ -25,6 +25,7 @@ from ringgossip.content.manifest import changed_chunks
 from ringgossip.protocol.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom, prefetch, write_at, write_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
+from ringgossip.storage.snapshots.damage import DamageCheck
 from ringgossip.storage.snapshots.reader import reading
 from ringgossip.storage.snapshots.state import CommittedState
 from ringgossip.storage.snapshots.wal import CommitReader
@@ -56,6 +57,7 @@ class Gathering:
         chunk_size: int,
         examine: Callable[[Queryable, ReadPage], None],  # called with the state being copied
         counter: GameCounter,  # is notified of the changed pages
+        damage: DamageCheck,  # is shown the changed chunks
         commits: CommitReader,
         before: bytes,  # the last snapshot's chunk hashes, if any
         there: bytes,  # chunk hashes of the recycled target file, or of its base where it has holes
@@ -69,6 +71,7 @@ class Gathering:
         self._chunk_size = chunk_size
         self._examine = examine
         self._counter = counter
+        self._damage = damage
         self.commits = commits
         self.before = before
         self._recycled = there
@@ -100,6 +103,7 @@ class Gathering:
         to abort the pass. An error of `examine` is raised only after the pass, because a write can cause it.
         """
         self._counter.invalidate(pages)
+        self._damage.begin(state, pages or ())
         wanted = self._plan(state, target, pages)
         if wanted is None:
             if not self.may_pass:
@@ -125,6 +129,9 @@ class Gathering:
                 if self.whole and self._base:
                     self._complete_file(state, file.fileno())
                 self.resumable = True
+        if self._damage.has_suspects:
+            with reading(state) as database:
+                self._damage.judge(state, database)
 
     def forget_target(self) -> None:
         """Note that the target is about to be overwritten, so that a retry would find it half written."""
@@ -200,6 +207,8 @@ class Gathering:
             slot = _slot(index)
             hash_ = hash_bytes(chunk)
             self.hashes[slot] = hash_
+            if hash_ != (self.before or self._base)[slot]:
+                self._damage.inspect(state, chunk, index * self._chunk_size)
             if self._stores(index, hash_):
                 if self._overlay or self.room is not None:
                     self.stored.add(index)

@@ -11,6 +11,7 @@ from typing import Final
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.storage.snapshots.counting import GameCounter
+from ringgossip.storage.snapshots.damage import DamageCheck
 from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import FOLLOWER_THREAD, FullPass
 from ringgossip.storage.snapshots.holding import HEARTBEAT_SECONDS, Hold
@@ -43,6 +44,7 @@ class Followed:
         self.path = path
         self.tracker = WalTracker(path)
         self.counter = GameCounter()
+        self.damage = DamageCheck()
         # The finished games, and those of them that have moves. Neither depends on the WAL.
         self.roster, self.played = _displaced.get(path) or (Roster(), Roster())
         self.commits = CommitReader()

@@ -35,7 +35,7 @@ from ringgossip.storage.snapshots.hash_lists import HashLists
 MAX_STALL = 2.0  # Seconds. A snapshot that would block a writer for longer is postponed and reported.
 LOCK_TIMEOUT = 1.0  # Short, because other databases wait meanwhile; the caller retries.
 # quick_check reads 0.2-1.5 GB/s, so up to this size it takes about a second. For larger databases the chunk
-# hashes still guarantee a faithful copy, but the integrity of the source is not checked.
+# hashes still guarantee a faithful copy, and `damage.py` checks the changed pages of the source.
 CHECK_UP_TO = 256 << 20
 STOP_SECONDS = 2.0
 # Seconds without helper activity after which it counts as hung, as on an unresponsive file server. This

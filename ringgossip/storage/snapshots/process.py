@@ -35,6 +35,7 @@ from ringgossip.content.kinds.games import (
     size_with_wal,
     uri_of,
 )
+from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.files.disk import NoRoom, free_bytes, read_at, store_error, sync_data
 from ringgossip.storage.files.hashing import Hashing
@@ -55,6 +56,7 @@ from ringgossip.storage.snapshots.samples import (
 )
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, is_in_wal_mode, real_path
 from ringgossip.storage.snapshots.standalone import make_standalone
+from ringgossip.storage.snapshots.state import CommittedState
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0
@@ -188,6 +190,7 @@ def take_snapshot(
             chunk_size=chunk_size,
             examine=examiner.examine,
             counter=known.counter,
+            damage=known.damage,
             commits=known.commits,
             before=before,
             there=there,
@@ -209,6 +212,8 @@ def take_snapshot(
                 written = _finish_gathered(path, target, gathering, check_up_to, overlay)
             else:
                 written = _finish_copy(path, target, chunk_size, check_up_to, examiner)
+                if written.check_note == TOO_LARGE:
+                    _check_changes(known, target, written.hashes, chunk_size)
             if written.check_note != TOO_LARGE:
                 examiner.find_played(target)
     except BaseException:
@@ -269,6 +274,18 @@ def _finish_copy(
         with _open(target) as database:
             examiner.examine(database)
         return _Written(size, hashing.result(), note)
+
+
+def _check_changes(known: Followed, target: Path, hashes: bytes, chunk_size: int) -> None:
+    """Look for damage in those chunks of a full copy that differ from the last snapshot."""
+    with target.open("rb", buffering=0) as file, _open(target) as database:
+        state = CommittedState(known.path, file.fileno(), None)
+        known.damage.begin(state, ())
+        for index in changed_chunks(hashes, known.hashes):
+            offset = index * chunk_size
+            known.damage.inspect(state, memoryview(os.pread(state.fd, chunk_size, offset)), offset)
+        if known.damage.has_suspects:
+            known.damage.judge(state, database)
 
 
 def take_fingerprint(source: str) -> Answer:
