@@ -57,6 +57,7 @@ CODES: Final = {
     "games_continued": WARNING,
     "new_cluster": WARNING,
     "leftover_file": WARNING,
+    "model_went_back": WARNING,
     "thinner_checkpoint": WARNING,
     "delivery_incomplete": WARNING,
     "keep_withholds": WARNING,

@@ -153,6 +153,9 @@ class Life(NamedTuple):
     deleted_games: int = 0
     deleted_since: int = 0
     partners: bytes = b""  # the files that were overwritten together with this one: `content/joint_saves.py`
+    # The version that an older file replaced, and when: `protocol/catalog/going_back.py`.
+    went_back_from: int = 0
+    went_back_at: int = 0
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -370,6 +373,7 @@ def make_record(
             # Drop these rather than refuse what fitted in 0.5.0.
             life = life._replace(parts=b"", folder_length=0, has_offloaded_games=False)
             life = life._replace(deleted_games=0, deleted_since=0, partners=b"")
+            life = life._replace(went_back_from=0, went_back_at=0)
             extended = (*fields, withdrawn, _encoded(life))
         if life.anchor and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             life = life._replace(anchor=0)  # It only saves messages.

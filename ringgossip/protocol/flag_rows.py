@@ -9,6 +9,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     expiry horizon           "", "", ""                                expired_until   Unix seconds
     catalog never compared   "", "", ""                                newcomer        a `Newcomer`
     the index's cluster      "", "", ""                                authority       6 bytes of its key
+    overwritten model        "", "", a hash of name and root in hex    replaced        its rank by age
     token extension          "", "", the order in hex                  extension       1
     member with an ability   "", id in hex, ""                         can ABILITY     1
     remembered member        "ephemeral" or "", id in hex, addresses   member          day last seen
@@ -50,6 +51,7 @@ _UNSENT = "unsent "
 _FIRST_SEEN = "first_seen"
 _SET_ASIDE = "set_aside"
 _TRIES = "tries"
+_REPLACED = "replaced"
 
 
 def _numbers(rows: FlagRows, wanted: str) -> dict[ArtifactKey, int]:
@@ -77,6 +79,17 @@ def expiry_horizon(rows: FlagRows) -> int:
 def store_expiry_horizon(until: int) -> Remember:
     """Persist the Unix time up to which records have expired."""
     return Remember(_THIS_NODE, _HORIZON, until)
+
+
+def replaced_models(rows: FlagRows) -> dict[str, int]:
+    """Return the rank of each model that this node has overwritten, by its hash, the oldest first."""
+    ranks = _numbers(rows, _REPLACED)
+    return {key.name: ranks[key] for key in sorted(ranks, key=ranks.__getitem__)}
+
+
+def store_replaced_model(digest: str, rank: int) -> Remember:
+    """Persist that a model was overwritten; 0 deletes the row."""
+    return Remember(_THIS_NODE._replace(name=digest), _REPLACED, rank)
 
 
 class Newcomer(IntEnum):

@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import islice
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
@@ -52,6 +53,7 @@ from ringgossip.protocol.catalog.drafts import (
     with_epoch,
     with_offload_mark,
 )
+from ringgossip.protocol.catalog.going_back import replaces_model, warning, with_way_back
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused
@@ -60,6 +62,7 @@ ALONE = 10.0  # seconds without any other member after which a fresh store may p
 UNHEARD = 60.0  # max seconds after startup that publishing waits for the first catalog exchange
 LEFTOVER_STAMP = 0  # The lowest stamp, so an outdated file from the first scan displaces no version.
 REPUBLICATION = 0  # the ticket of publications that no user is waiting for
+_MAX_WARNINGS = 10
 _WARN_AT = 0.8  # of the limit of names per author
 _FEWER_NAMES = "reuse one name (`as:`), publish folders instead of single files, or use a new node name"
 
@@ -115,6 +118,7 @@ class Authorship:
         self._alone_since = context.started_at
         self._held_back: deque[Draft] = deque()
         self._resumed: dict[ArtifactKey, int] = {}  # each `resumed_at` that we have set since the start
+        self._gone_back: dict[ArtifactKey, None] = {}
         self._queues: dict[ArtifactKey, _PublishQueue] = {}
 
     @property
@@ -167,6 +171,19 @@ class Authorship:
             return []
         text = f"this node has used {used:,} of its {limit:,} artifact names, ended ones included"
         return [problem("names_running_out", text, _FEWER_NAMES)]
+
+    def note_going_back(self, record: Record) -> None:
+        """Note a new or restored record for `models_gone_back`."""
+        if record.store == self._store and record.life.went_back_from:
+            self._gone_back[record.key] = None
+        else:
+            self._gone_back.pop(record.key, None)
+
+    def models_gone_back(self, now: float) -> list[Problem]:
+        """Return warnings about the models of ours that an older file has replaced."""
+        records = filter(None, map(self._catalog.get, self._gone_back))
+        warnings = filter(None, (warning(record, self._wall(now)) for record in records))
+        return list(islice(warnings, _MAX_WARNINGS))
 
     def is_busy(self, key: ArtifactKey) -> bool:
         """Return whether a record of this artifact is being written."""
@@ -254,6 +271,7 @@ class Authorship:
         except UsageError as error:
             return [PublishRefused(draft.ticket, str(error))]
         queue.writing = (draft.ticket, record)
+        self.note_going_back(record)
         self._catalog.recall(key.hash)  # Writing this record deletes the archived one from the index.
         is_version = not (draft.amends or draft.withdrawn)
         if is_version and self._blind is not None and not KINDS[key.kind].live:
@@ -261,6 +279,8 @@ class Authorship:
         if not is_version and known is not None and known.store != self._store:
             # It gets our store id, but its file was never here.
             return [*self._flags.detach(key, record.sequence), Persist(record)]
+        if known is not None and replaces_model(known, draft):
+            return [*self._persisting(record), *self._flags.note_replaced(known)]
         return self._persisting(record)
 
     def _refusal(self, key: ArtifactKey, draft: Draft, stamp: int) -> PublishRefused | None:
@@ -322,6 +342,8 @@ class Authorship:
         is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
         draft = draft if known is None else following(known, draft, self._catalog.unlisted(known))
+        if known is not None and not KINDS[key.kind].live:
+            draft = with_way_back(known, draft, is_earlier_content=self._flags.was_replaced(key, draft.root))
         if is_source_gone and KINDS[key.kind].appends:
             known = None  # A log has no epoch to say that it continues none of its versions.
         is_resumed = known is not None and self._resumed.get(key) == draft.life.resumed_at

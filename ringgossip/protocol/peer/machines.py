@@ -520,6 +520,7 @@ class Machines:
         self.undo.restore(restored.flags)
         self.series.restore()
         for record in self.catalog.records():
+            self.authorship.note_going_back(record)
             self.outline.update(record)
         self.keep.restore(restored.flags, restored.holdings)
         self.membership.catalog_changed()

@@ -280,6 +280,7 @@ class Queries(MemberQueries):
             *m.retention_rules.problems(now),
             *m.expiry.problems(now),
             *m.authorship.problems(),
+            *m.authorship.models_gone_back(now),
         ]
 
     def below_copies(self, now: float) -> list[Short]:

@@ -6,9 +6,10 @@ under-replicated or requested.
 """
 
 from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import Effect, Notice, Remember
-from ringgossip.protocol.flag_rows import FlagRows
+from ringgossip.protocol.flag_rows import FlagRows, replaced_models, store_replaced_model
 
 ASKED = "asked"
 EVICTED = "evicted"
@@ -23,10 +24,15 @@ _MAX_ENTRIES = 200_000
 # Evictions are local decisions and get a higher limit, equal to that of versions in `replica_map`. A
 # forgotten eviction would be pulled and evicted again, and would push out the next one.
 _MAX_EVICTED = 2_000_000
+_MAX_REPLACED = 10_000  # a week of one save a minute
 
 
 def _number_of(root: bytes) -> int:
     return int.from_bytes(root[:7]) + 1  # It must fit an SQLite integer, and 0 deletes the row.
+
+
+def _digest(key: ArtifactKey, root: bytes) -> str:
+    return hash_bytes(key.hash + root)[:8].hex()
 
 
 class PersistedFlags:
@@ -36,7 +42,9 @@ class PersistedFlags:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
             flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, PINNED, DETACHED, OVERTAKEN)
         }
-        for key, flag, sequence in restored:
+        rows = list(restored)
+        self._replaced = replaced_models(rows)
+        for key, flag, sequence in rows:
             if flag in self._tables:
                 self._tables[flag][key] = sequence
 
@@ -79,6 +87,23 @@ class PersistedFlags:
     def is_overtaken_content(self, key: ArtifactKey, root: bytes) -> bool:
         """Return whether `root` is the content of that file."""
         return self._tables[OVERTAKEN].get(key) == _number_of(root)
+
+    def note_replaced(self, record: Record) -> list[Effect | Notice]:
+        """Record that this node has overwritten a model, so that it recognises a backup of it."""
+        digest = _digest(record.key, record.root)
+        rank = next(reversed(self._replaced.values()), 0) + 1
+        self._replaced.pop(digest, None)
+        self._replaced[digest] = rank
+        out: list[Effect | Notice] = [store_replaced_model(digest, rank)]
+        if len(self._replaced) > _MAX_REPLACED:
+            oldest = next(iter(self._replaced))
+            del self._replaced[oldest]
+            out.append(store_replaced_model(oldest, 0))
+        return out
+
+    def was_replaced(self, key: ArtifactKey, root: bytes) -> bool:
+        """Return whether an earlier version of one of our models had this content."""
+        return _digest(key, root) in self._replaced
 
     def ask(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
         """Record a request for this version or a later one, and cancel any earlier eviction."""

@@ -177,7 +177,7 @@ class Versions:
                 elif record in self._leases:
                     found[record] = Reason.LEASED
                 else:
-                    found[record] = Reason.UNDO if record == previous else reason
+                    found[record] = Reason.UNDO if record in previous else reason
         return found
 
     def reason(self, record: Record) -> Reason | None:
@@ -284,19 +284,21 @@ class Versions:
 
     def previous_versions(self) -> list[Record]:
         """Return the versions that stay as `Reason.UNDO`, or will once their lease ends."""
-        return list(filter(None, map(self._previous, self._older)))
+        return [record for key in self._older for record in self._previous(key)]
 
-    def _previous(self, key: ArtifactKey) -> Record | None:
-        """Return the last version that we received with another content, if its replacement is undoable."""
+    def _previous(self, key: ArtifactKey) -> list[Record]:
+        """Return the last received version with another content, and the last before the file went back."""
         visible = self._visible.get(key)
         if visible is None or not visible.life.undoable:
-            return None
+            return []
         received = (record for record in self._superseded(key) if not self.is_ours(record))
         valid = (record for record in received if record.sequence > visible.life.since)
-        different = (record for record in valid if content_id(record) != content_id(visible))
-        previous = max(different, key=lambda record: record.sequence, default=None)
+        different = [record for record in valid if content_id(record) != content_id(visible)]
+        different.sort(key=lambda record: -record.sequence)
+        abandoned = [record for record in different if record.sequence <= visible.life.went_back_from]
+        previous = dict.fromkeys(different[:1] + abandoned[:1])
         # The history usually has it, unless a replaced author has published the same content again.
-        return None if previous in self._history(key) else previous
+        return [record for record in previous if record not in self._history(key)]
 
     def lease(self, record: Record, now: float) -> None:
         """Keep an older version for `LEASE` seconds, also if it has yet to arrive."""

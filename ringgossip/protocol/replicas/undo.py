@@ -4,6 +4,7 @@ A shared folder guesses that a new file is good, and a mirror that a deleted one
 such a step as `Life.undoable`, and each holder then keeps what it had before:
 
 - the *previous version* of the name (`Reason.UNDO` in `inventory.py`);
+- the version that an older file replaced (`protocol/catalog/going_back.py`);
 - the last checkpoint that the mirror ended in each series. Expiry *sets it aside* instead of removing it.
 
 These copies serve `versions`, `wait --version` and `rollback`. They are not delivered, repaired or handed

@@ -1,0 +1,58 @@
+"""Notice that a shared model has gone back to an earlier state, as when its folder is restored.
+
+That may be deliberate, so it is published. But the next save would displace the one undo copy, which is the
+newest model. For a week, each version therefore names that model, and holders keep it as a second undo copy
+(`protocol/replicas/undo.py`).
+"""
+
+import shlex
+from dataclasses import replace
+from typing import Final
+
+from ringgossip.content.parts import is_note
+from ringgossip.content.record import Record
+from ringgossip.content.sidecars import is_bundle
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.catalog.drafts import has_gone_back
+from ringgossip.protocol.catalog.rollback import ROLLBACK_OF
+from ringgossip.protocol.core import Draft
+
+_DAY: Final = 86_400_000  # in the milliseconds of `Life.published_at`
+_WEEK: Final = 7 * _DAY
+_MIN_BYTES: Final = 1024  # Pointers and flags often return to an earlier value.
+
+
+def replaces_model(known: Record, draft: Draft) -> bool:
+    """Return whether a scan has found other content in place of a model."""
+    if not (draft.scanned and draft.life.undoable) or known.withdrawn or known.root == draft.root:
+        return False
+    return known.size >= _MIN_BYTES and not (is_bundle(known) or is_note(known.name))
+
+
+def with_way_back(known: Record, draft: Draft, *, is_earlier_content: bool) -> Draft:
+    """Name in a draft the version from which its file last went back, if that is still to be kept."""
+    before, now = known.life, draft.life.published_at
+    sequence, at = before.went_back_from, before.went_back_at
+    goes_back = replaces_model(known, draft) and (is_earlier_content or has_gone_back(draft, known))
+    is_recent = now < at + _WEEK
+    is_second_try = is_recent and at == before.published_at  # `known` is itself from a backup.
+    is_undone = draft.metadata.get(ROLLBACK_OF) == f"{known.origin}@{sequence}"
+    if goes_back:
+        sequence, at = sequence if is_second_try else known.sequence, now
+    elif draft.withdrawn or is_undone or not is_recent:
+        sequence, at = 0, 0
+    return replace(draft, life=draft.life._replace(went_back_from=sequence, went_back_at=at))
+
+
+def warning(record: Record, wall: float) -> Problem | None:
+    """Return how to get the newer model back, for a day after a file went back."""
+    life = record.life
+    if not life.went_back_from or 1000 * wall >= life.went_back_at + _DAY:
+        return None
+    command = f"rollback {record.kind} {shlex.quote(record.name)} --to {life.went_back_from}"
+    return problem(
+        "model_went_back",
+        f"an older file has replaced version {life.went_back_from} of {record.key.text}, as after a restore",
+        f"if that was a mistake, run `ringgossip {command} --origin {record.origin}`; "
+        "nodes that had that version keep it for a week, if they have room",
+    )
