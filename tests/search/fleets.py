@@ -186,6 +186,8 @@ class _Fleet:
             self._choice((self._last_holder_stops, self._gone_players_are_retired))()
         if self._chance(0.3):
             self._window_rolls(self._random.uniform(12, _END - 5))
+        if self._chance(0.25):
+            self._step("move_out", _END + 14, "b", **self._writers["b"], delete=self._chance(0.5))
         peers = [{"name": "a"} | TRAINER, *({"name": name} | PLAYER for name in self._writers)]
         self._steps.sort(key=lambda step: [keys["at"] for keys in step.values()])
         return {"peers": peers, "workload": self._steps, "faults": []}

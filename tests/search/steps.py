@@ -416,6 +416,28 @@ class Steps:
     async def drain(self, machine: Machine, keys: Data, peer: Peer) -> None:
         await self._drain(machine, peer, keys.get("seconds"))
 
+    @_command
+    async def move_out(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        """Move a known file of games away, or `delete` it, right after its last game. Then drain."""
+        path = _path(machine, keys)
+        async with machine.writing:
+            if machine.is_leaving or not path.exists() or not await self._drain(machine, peer):
+                return
+            await next_tick()
+            await machine.programs.save(path, keys)
+            machine.programs.recorders.close()
+            self._note_names(machine)
+            if any(Path(f"{path}{end}").exists() for end in JOURNALS):
+                return  # A reader has it open.
+            games = labels_in(path)
+            with self._destroying(path):
+                moved = path.rename(machine.disk / path.name)
+                if keys.get("delete"):
+                    moved.unlink()
+            is_drained = await self._drain(machine, peer)
+            if is_drained and machine.peer is peer and str(path) not in str(peer.status()["problems"]):
+                self._history.vouch("drain", machine.name, games)
+
     def _covered(self, machine: Machine) -> set[str]:
         """Return what a stop or a drain must hand over: shared files, listed versions, and kept games."""
         games = (machine.data / "replicas" / artifact.text for artifact in machine.peer.artifacts("games"))

@@ -319,8 +319,8 @@ def _open_in_this_process(path: Path) -> bool:
 
 def size_with_wal(path: Path) -> int:
     """Return how many bytes a copy of a live database may need."""
-    path = path.resolve()  # the WAL is next to the real file, not next to a symlink
-    return path.stat().st_size + _size(path, "-wal")
+    # The WAL is next to the real file, not next to a symlink.
+    return path.stat().st_size + _size(path.resolve(), "-wal")
 
 
 def _size(path: Path, suffix: str) -> int:

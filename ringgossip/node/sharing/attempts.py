@@ -28,7 +28,7 @@ from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
-from ringgossip.protocol.sharing.reading import Evidence, PassNotDue, Unfinished
+from ringgossip.protocol.sharing.reading import Evidence, PassNotDue, Reading, Unfinished
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.references import References
 from ringgossip.protocol.sharing.settling import Settling
@@ -97,6 +97,21 @@ class Attempts:
             outcomes = [error] * len(batch)
         for (name, signature), outcome in zip(files.items(), outcomes, strict=True):
             self._note(name, signature, outcome, started)
+
+    async def publish_departed(self, name: str, path: Path) -> str:
+        """Publish a file that has left the folder, and can be read at `path`; return why that failed."""
+        share = self.share
+        reading = Reading(moved_to=str(path))
+        last = Publication(
+            share.kind, share.folder / name, name, share.metadata, revive=False, reading=reading
+        )
+        try:
+            [outcome] = await self.publish_usual([last])
+        except PeerGone:
+            return ""
+        if (seen := self.settling.seen.get(name)) is not None:
+            seen.done = None  # An attempt that was under way may have read the next file of this name.
+        return str(outcome).replace(str(path), "it") if isinstance(outcome, Exception) else ""
 
     def _publication(
         self,

@@ -47,6 +47,7 @@ class Scanner(Marks):
         self._live = KINDS[share.kind].has_games
         self.folders = FoundFolders(share, self._is_delivered)
         self.left_out: dict[str, str] = {}  # empty folders and symlinks to folders, each with the reason
+        self.empty: list[str] = []  # files of games without a byte
         self.active_folders: list[str] = []  # where models were last saved, the latest first
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
@@ -57,7 +58,10 @@ class Scanner(Marks):
         skipped: dict[str, str] = {}
         self.top = self._share.folder.resolve()
         self.left_out, take = {}, self.folders.take if self._share.has_folders else None
-        scan = scan_folder(self._share, self._renamed, skipped, self._is_delivered, take, self.left_out)
+        self.empty = []
+        scan = scan_folder(
+            self._share, self._renamed, skipped, self._is_delivered, take, self.left_out, self.empty
+        )
         found = {name: signature for name, signature in scan if not name.endswith(self._share.sidecars)}
         if not self._live:
             self._note_renames(found, known)

@@ -53,6 +53,7 @@ def scan_folder(
     is_delivered: Callable[[Path], bool] | None = None,
     take_whole: Callable[[Path, str, int], bool] | None = None,
     left_out: dict[str, str] | None = None,
+    empty: list[str] | None = None,
 ) -> Iterator[tuple[str, Signature]]:
     """Yield (name, stat signature) for every matching file. Blocks.
 
@@ -60,7 +61,7 @@ def scan_folder(
     `skipped` for files and folders that should be published but cannot be. Raises `OSError` if the shared
     folder itself is unreadable. Symlinks that `deliver:` made are ignored. The scan does not enter a folder
     for which `take_whole(top, name, mtime of its parent)` is true. Matching folders that are empty or
-    symlinks go to `left_out`.
+    symlinks go to `left_out`, and empty files of games to `empty`.
     """
     top = share.folder.resolve(strict=True)
     selection = selection_of(share)
@@ -105,7 +106,10 @@ def scan_folder(
             found, why = _examine(entry, name, top, matches)
             if why is not None:
                 skip(name, why)
-            elif found is not None and (found.st_size or not KINDS[share.kind].has_games):
+            elif found is not None and not found.st_size and KINDS[share.kind].has_games:
+                if empty is not None:
+                    empty.append(name)
+            elif found is not None:
                 signature = Signature.of(found)
                 if renamed is None:
                     pass

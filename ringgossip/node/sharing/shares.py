@@ -50,7 +50,8 @@ class Shares:
         """Return the problems of all entries, for `status`."""
         leftovers = (one for names in self._names.values() for one in names.problems())
         deleted = (one for names in self._names.values() for one in names.mirror.problems())
-        return [*self.dropped.problems(), *self.skipped.problems(), *leftovers, *deleted]
+        departed = (found for folder in self.folders() for found in folder.departures.problems())
+        return [*self.dropped.problems(), *self.skipped.problems(), *departed, *leftovers, *deleted]
 
     def mirrors(self, folder: Path) -> list[SharedNames]:
         """Return the entries that mirror a folder."""

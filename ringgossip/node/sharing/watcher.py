@@ -7,6 +7,7 @@ publisher (`attempts.py`). Matching files that cannot be published are logged (`
 
 import math
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -21,6 +22,7 @@ from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import Backlog
+from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.save_events import SaveEvents
 from ringgossip.node.sharing.scanner import Scanner
@@ -90,6 +92,7 @@ class SharedFolder:
             sidecars=sidecars,
             references=self._references,
         )
+        self.departures = Departures(self.attempts)
         self._sidecars = sidecars
         self._ended = ended
         self._workers = workers
@@ -111,6 +114,10 @@ class SharedFolder:
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
+        with closing(self.departures):
+            await self._run()
+
+    async def _run(self) -> None:
         ended, first, settling, folder = self._ended(), True, self.settling, self.share.folder
         async with trio.open_nursery() as nursery:
             backlog = Backlog(settling, nursery, self.attempts.publish)
@@ -133,6 +140,8 @@ class SharedFolder:
                     self._unreadable = [] if isinstance(error, FileNotFoundError) else [""]
                 else:
                     self._complained, self._unreadable = False, list(skipped)
+                cooldown = (trio.current_time() - started) / _MAX_SCAN_DUTY
+                await self.departures.publish()
                 now = trio.current_time()
                 if self._ended() != ended:
                     ended, first = self._ended(), True
@@ -150,7 +159,7 @@ class SharedFolder:
                     self._references.scanned()
                 if self._names is not None:
                     self._names.scanned(settling, nursery)
-                skipped.update(settling.skipped(MAX_SKIPPED))
+                skipped.update(settling.skipped(MAX_SKIPPED) | self._truncated())
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
                 left_out = islice({**settling.unfinished, **self.scanner.left_out}.items(), MAX_LISTED)
                 self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
@@ -158,15 +167,31 @@ class SharedFolder:
                     await self._names.follow_deletions(settling, absent, self._workers)
                 self._scanned.set()
                 self._scanned = trio.Event()
-                cooldown = (now - started) / _MAX_SCAN_DUTY
                 if not is_extra:
                     poll_at = trio.current_time() + max(self._poll_interval(now), cooldown)
                 await self._await_next_scan(poll_at, now, cooldown, follows_save=follows_save)
 
     def _scan(self) -> tuple[dict[str, Signature], dict[str, str]]:
         """Blocks."""
-        self._events.watch(self.share.folder, self.scanner.active_folders)
-        return self.scanner.scan(self.settling.seen)
+        found: dict[str, Signature] = {}
+        try:
+            self._events.watch(self.share.folder, self.scanner.active_folders)
+            found, skipped = self.scanner.scan(self.settling.seen)
+            return found, skipped
+        finally:  # The whole folder may have been moved.
+            if KINDS[self.share.kind].has_games and not self.share.as_:
+                self.departures.scanned(found)
+
+    def _truncated(self) -> dict[str, str]:
+        """Return name -> reason for the published databases that are empty now. Logs are rotated that way."""
+        if self._names is None:
+            return {}
+        records = filter(None, map(self._names.records.listed, self.scanner.empty[:MAX_SKIPPED]))
+        return {
+            record.name: f"it is empty now, unlike version {record.sequence}, which stays"
+            for record in records
+            if not record.is_jsonl and not record.life.renamed
+        }
 
     def _poll_interval(self, now: float) -> float:
         """Rescan as soon as a database's next snapshot is allowed."""
@@ -229,7 +254,8 @@ class SharedFolder:
         if pending is None:
             return [self.share.folder]
         names = {*self.settling.unpublished(pending, began), *self.settling.refused, *unreadable}
-        return [self.share.folder / name for name in names if not self._is_empty_marker(name)]
+        paths = [self.share.folder / name for name in names if not self._is_empty_marker(name)]
+        return [*paths, *self.departures.stranded()]
 
     def _is_empty_marker(self, name: str) -> bool:
         """Return whether a file is like `DONE` or a lock: refused as a model, but with no data to lose."""

@@ -13,6 +13,7 @@ class Reading(NamedTuple):
     finished: tuple[int, int] | None = None  # size and mtime
     thorough: bool = False  # Trust neither samples nor file times.
     may_pass: bool = True  # If not, raise `PassNotDue` unless the followed pages of a database suffice.
+    moved_to: str = ""  # where a file of games can be read that has left its path
 
 
 AS_IT_IS: Final = Reading()

@@ -185,7 +185,9 @@ class Publishing:
         for waiting in displaced:
             self._release(waiting.place)
         place = taken.place
-        files = tuple(_times_and_sizes(path, place, taken.evidence is Evidence.SNAPSHOT))
+        files = tuple(
+            _times_and_sizes(Path(reading.moved_to or path), place, taken.evidence is Evidence.SNAPSHOT)
+        )
         return Prepared(
             kind=kind,
             name=name,
@@ -615,7 +617,8 @@ class Publishing:
         if not reading.may_pass and not self.live.helper.may_be_followed(path):
             raise PassNotDue(f"{path} is not followed")  # before an old file is given up for recycling
         location = _locate_inside(inside, path)
-        fingerprint = self.live.helper.fingerprint(path)
+        readable = Path(reading.moved_to or path)
+        fingerprint = self.live.helper.fingerprint(readable)
         known = self._known(rules, path, fingerprint)
         last = self.holdings.index.read(partial(tables.last_published, kind=rules.name, name=name))
         earlier = b"" if last is None or not rules.has_games else self._sample_of(last)
@@ -637,10 +640,17 @@ class Publishing:
         inspection = Inspection({FILE_EPOCH: ""}) if rules.live else inspect_source(rules.name, path)
         before = self._source(rules, path) if rules.live else None
         root = None if before is None else before.root
-        write = partial(self.live.helper.snapshot, path, earlier=earlier, may_pass=reading.may_pass)
+        write = partial(self.live.helper.snapshot, readable, earlier=earlier, may_pass=reading.may_pass)
         write = partial(write, version=(name, 0 if last is None else last.sequence))
         snapshot = self.live.take(
-            (rules.name, name), path, write, _whole_size(path), rules.chunk_size, root, still, recycle
+            (rules.name, name),
+            None if reading.moved_to else path,
+            write,
+            _whole_size(readable),
+            rules.chunk_size,
+            root,
+            still,
+            recycle,
         )
         place = self._keep_snapshot(snapshot, path, root, progress)
         taken = snapshot.taken
@@ -697,7 +707,7 @@ class Publishing:
         root = None if before is None else before.root
         manifest = None if root is None else self.holdings.manifests.get(root)
         previous = None if before is None or manifest is None else Previous(before, manifest)
-        fd, found = _open_source(path, inside)
+        fd, found = _open_source(Path(reading.moved_to or path), inside)
         try:
             evidence = Evidence.TIMES if has_writer(path) else Evidence.HASHES
             reader = GrowingSource if rules.appends else JsonlSource
@@ -713,7 +723,7 @@ class Publishing:
                 progress("snapshot", 0, source.size)
             snapshot = self.live.take(
                 (rules.name, name),
-                path,
+                None if reading.moved_to else path,
                 source.snapshot,
                 source.size,
                 rules.chunk_size,

@@ -130,7 +130,7 @@ class LiveDatabases:
     def take(
         self,
         artifact: tuple[str, str],
-        source: Path,
+        source: Path | None,
         write: Callable[..., SnapshotTaken],
         size: int,
         chunk_size: int,
@@ -142,6 +142,7 @@ class LiveDatabases:
 
         `write` is `SnapshotHelper.snapshot` with its source bound, or works like it. `before` is the root of
         the previous snapshot. `still` is called after the copy and may raise to reject it.
+        `source` is None if the file will not stay, so that no overlay can depend on it.
         """
         previous = before or b""
         *preferred, last_resort = choose_forms(
@@ -149,8 +150,10 @@ class LiveDatabases:
             copy_fits=size <= self.space.room(),
             can_recycle=recycle and self._can_recycle(),
             is_tight=self._is_tight(previous, size),
-            is_held_elsewhere=monotonic() <= self._allowed.get(artifact, -math.inf),
+            is_held_elsewhere=source is not None and monotonic() <= self._allowed.get(artifact, -math.inf),
         )
+        if source is None:
+            last_resort = Form.FULL_COPY
         write = partial(write, often=Form.RECYCLED_FILE in preferred and self._is_recent(previous))
         for form in preferred:
             with contextlib.suppress(NoRoom, _NoEarlierFile):
@@ -168,7 +171,7 @@ class LiveDatabases:
     def _take(
         self,
         form: Form,
-        source: Path,
+        source: Path | None,
         write: Callable[..., SnapshotTaken],
         size: int,
         chunk_size: int,
@@ -443,7 +446,9 @@ class LiveDatabases:
         self._release(self._held_bases.pop(place, None))
 
 
-def _describe(taken: SnapshotTaken, path: Path, chunk_size: int, target: _Target, source: Path) -> Snapshot:
+def _describe(
+    taken: SnapshotTaken, path: Path, chunk_size: int, target: _Target, source: Path | None
+) -> Snapshot:
     """Return the snapshot in the form that it has got: an overlay, a delta or a full file."""
     manifest = Manifest(taken.size, chunk_size, taken.hashes)
     if taken.overlay is not None:

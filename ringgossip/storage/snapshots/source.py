@@ -100,7 +100,8 @@ def real_path(path: Path) -> Path:
     was opened has the journals. The process that holds the lock is then looked up in `/proc` to find that
     name.
     """
-    path = path.resolve()
+    if os.path.exists(resolved := path.resolve()):  # noqa: PTH110  Only `/proc` leads to a deleted file.
+        path = resolved
     try:
         if not stat.S_ISREG(path.stat().st_mode):
             # Opening a FIFO without a writer would block this process, and all snapshots, forever.

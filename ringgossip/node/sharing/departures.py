@@ -1,0 +1,258 @@
+"""Publish the last games of a file that is moved out of its shared folder, or deleted, between two versions.
+
+The files that changed last, and their WALs, are held by `O_PATH` descriptors (open(2)). Closing one drops no
+POSIX lock of this process, and `/proc` leads from it to the file, wherever that is now. The scan that misses
+a file publishes it once more, before a new file of its name, and closes the descriptors. So a deleted file
+keeps its space only for one scan and one snapshot. Files on a network disk are not held: NFS would keep a
+deleted one under a hidden name, and its folder could not be removed.
+
+If the file cannot be read safely, `status` names it, and a drain fails while it is where it was moved to.
+"""
+
+import os
+import stat
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from heapq import nlargest
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.log import log
+from ringgossip._base.signature import Signature
+from ringgossip.errors import ArtifactRefused
+from ringgossip.node.sharing.attempts import Attempts
+from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.problems import Problem, problem
+from ringgossip.storage.files.disk import open_inside
+from ringgossip.storage.files.openers import is_local
+
+_MAX_FILES: Final = 64  # Each takes up to two descriptors.
+_MAX_WARNINGS: Final = 20
+_WARNING_SECONDS: Final = 86400.0  # for a file that cannot come back
+
+
+class _Held:
+    """A file that stays reachable while this object lives. Dropping it may block, to free the space."""
+
+    _fd = -1
+
+    def __init__(self, top: Path, path: Path) -> None:
+        self._fd = open_inside(top, path, os.O_PATH | os.O_CLOEXEC)
+        self.path = Path(f"/proc/{os.getpid()}/fd/{self._fd}")  # The snapshot helper can open it too.
+        self._first = Signature.of(os.fstat(self._fd))
+        self.is_usable = is_local(self._fd) and _inode(self.path) == self.state().inode
+
+    def state(self) -> Signature:
+        """Return the file's signature, which a rename or a deletion alone does not change."""
+        state = Signature.of(os.fstat(self._fd))
+        return self._first if state.same_file(self._first) else state
+
+    def location(self) -> Path | None:
+        """Return where the file is now; None if it was deleted."""
+        with suppress(OSError):
+            path = self.path.readlink()
+            return path if _inode(path) == self.state().inode else None
+        return None
+
+    def __del__(self, close: Callable[[int], None] = os.close) -> None:
+        if self._fd >= 0:
+            close(self._fd)
+
+
+@dataclass(slots=True)
+class _File:
+    """A file of games, as of the last scan that found it."""
+
+    inode: int
+    signature: Signature
+    main: _Held | None
+    wal: _Held | None
+    done: Signature | None = None  # `Seen.done`, from an attempt that still found the file
+
+    def state(self) -> Signature:
+        """Return the signature that a scan would find now."""
+        if self.main is None:
+            return self.signature
+        return self.main.state() if self.wal is None else self.main.state().with_wal(self.wal.state())
+
+
+class _Fate(Enum):
+    STAYS = auto()  # It is in the folder, perhaps under a name that no scan has found yet.
+    CONTINUED = auto()  # Another name or file in the folder carries its games on.
+    LEFT = auto()
+
+
+class _Departure(NamedTuple):
+    name: str
+    state: Signature
+    done: Signature | None
+    inode: int
+    location: Path | None = None
+    readable_at: Path | None = None
+    obstacle: str = ""
+
+
+class Departures:
+    """Follows the files of one `share:` entry of games out of their folder."""
+
+    def __init__(self, attempts: Attempts) -> None:
+        self._attempts = attempts
+        self._folder = attempts.share.folder
+        self._selection = selection_of(attempts.share)
+        self._found: Mapping[str, Signature] = {}
+        self._files: dict[str, _File] = {}  # the one that changed last is last
+        self._leaving: list[_File] = []
+        self._departures: list[_Departure] = []
+        self._unpublished: dict[_Departure, float] = {}  # with the time of the failure
+
+    def scanned(self, found: Mapping[str, Signature]) -> None:
+        """Note the files that have left, and hold those that have changed. Blocks."""
+        changed = [name for name in found if found[name] != self._found.get(name)]
+        self._found = found
+        for name, file in list(self._files.items()):
+            seen = self._attempts.settling.seen.get(name)
+            done = None if seen is None else seen.done
+            fate = self._fate(name, file, changed)
+            if fate is _Fate.STAYS:
+                file.done = done
+                continue
+            del self._files[name]
+            if fate is _Fate.LEFT:
+                self._leaving.append(file)
+                self._departures.append(self._departure(name, file))
+        for name in reversed(nlargest(_MAX_FILES, changed, key=lambda name: found[name].mtime)):
+            with suppress(OSError):
+                self._follow(name, found[name])
+        self._unpublished = {
+            departure: at
+            for departure, at in self._unpublished.items()
+            if departure.location is None or _inode(departure.location) == departure.inode
+        }
+
+    def _follow(self, name: str, signature: Signature) -> None:
+        path = self._folder / name
+        found = path.lstat()
+        if stat.S_ISREG(found.st_mode) and not self._is_delivered(name):
+            inode = Signature.of(found).inode
+            before = self._files.get(name)
+            main = before.main if before is not None and before.inode == inode else self._hold(path)
+            file = _File(inode, signature, main, self._hold(Path(f"{path}-wal")))
+            put_newest(self._files, name, file, _MAX_FILES)
+
+    def _hold(self, path: Path) -> _Held | None:
+        with suppress(OSError, ArtifactRefused, AttributeError):  # Only Linux has `O_PATH`.
+            held = _Held(self._folder, path)
+            return held if held.is_usable else None
+        return None
+
+    def _is_delivered(self, name: str) -> bool:
+        deliveries = self._attempts.deliveries
+        return deliveries is not None and deliveries.knows(self._attempts.scanner.top / name)
+
+    def _fate(self, name: str, file: _File, changed: list[str]) -> _Fate:
+        if _inode(self._folder / name) == file.inode:
+            return _Fate.STAYS
+        if self._is_delivered(name):
+            return _Fate.CONTINUED  # Its author publishes it.
+        if any(_inode(self._folder / other) == file.inode for other in changed):
+            return _Fate.CONTINUED  # See `renamed_games.py`.
+        location = None if file.main is None else file.main.location()
+        if location is not None:
+            return _Fate.STAYS if self._is_shared(location) else _Fate.LEFT
+        with suppress(OSError):
+            if (self._folder / name).stat().st_size >= file.state().size:
+                return _Fate.CONTINUED  # Its writer saves by renaming a new file over it.
+        return _Fate.LEFT
+
+    def _is_shared(self, path: Path) -> bool:
+        top = self._attempts.scanner.top
+        if not path.is_relative_to(top):
+            return False
+        name = str(path.relative_to(top))
+        return self._selection.matches(name) and not self._selection.ignores_any(name)
+
+    def _departure(self, name: str, file: _File) -> _Departure:
+        departure = _Departure(name, file.state(), file.done, file.inode)
+        if file.main is None:
+            return departure._replace(obstacle="this disk or system cannot follow a file")
+        location = file.main.location()
+        departure = departure._replace(location=location)
+        if file.wal is None and _inode(self._folder / name) is None:
+            file.wal = self._hold(self._folder / f"{name}-wal")  # It may have come after the last scan.
+            departure = departure._replace(state=file.state())
+        if file.wal is not None and _has_lost_wal(file.main, file.wal):
+            return departure._replace(obstacle="it was separated from its -wal file")
+        return departure._replace(readable_at=location or file.main.path)
+
+    async def publish(self) -> None:
+        """Publish the files that the last scan has missed, and let them go."""
+        while self._departures:
+            departure = self._departures.pop(0)
+            if self._is_done(departure):
+                continue
+            obstacle = departure.obstacle
+            if departure.readable_at is not None:
+                obstacle = await self._attempts.publish_departed(departure.name, departure.readable_at)
+            if obstacle:
+                failed = departure._replace(obstacle=obstacle)
+                put_newest(self._unpublished, failed, trio.current_time(), _MAX_WARNINGS)
+                log.warning("%s", self._problem(failed).text)
+        if self._leaving:
+            await self._attempts.workers.call(self._leaving.clear)
+
+    def _is_done(self, departure: _Departure) -> bool:
+        """Return whether the file's last state needs no attempt."""
+        attempts, state = self._attempts, departure.state
+        # If the name has another file now, the last attempt may have read that one.
+        seen = None if departure.name in self._found else attempts.settling.seen.get(departure.name)
+        published = seen.done if seen is not None and seen.content is not None else None
+        if not state.size or any(map(state.same_file, filter(None, (published, departure.done)))):
+            return True
+        record = None if attempts.records is None else attempts.records.listed(departure.name)
+        # `offload` publishes a file itself, and then deletes it.
+        return (
+            record is not None and record.life.has_offloaded_games and record.life.modified_ns >= state.mtime
+        )
+
+    def close(self) -> None:
+        """Release all files."""
+        self._files, self._leaving, self._departures, self._found = {}, [], [], {}
+
+    def stranded(self) -> list[Path]:
+        """Return the moved files whose last games would be lost with this machine."""
+        return [departure.location for departure in self._unpublished if departure.location is not None]
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a warning for each file that left with changes which could not be published."""
+        for departure, at in self._unpublished.items():
+            if departure.location is not None or trio.current_time() < at + _WARNING_SECONDS:
+                yield self._problem(departure)
+
+    def _problem(self, departure: _Departure) -> Problem:
+        how = "was removed" if departure.location is None else f"was moved to {departure.location}"
+        return problem(
+            "not_published",
+            f"{self._folder / departure.name} {how} before its last changes were published: "
+            f"{departure.obstacle}",
+            "put it back if you still have it; next time, close it and remove it with `ringgossip offload`",
+        )
+
+
+def _has_lost_wal(main: _Held, wal: _Held) -> bool:
+    """Return whether the WAL may have commits that cannot be read with the main file."""
+    if not wal.state().size:
+        return False
+    if wal.location() is not None:
+        return wal.location() != Path(f"{main.location()}-wal")
+    return wal.state().mtime > main.state().mtime  # SQLite checkpoints before it deletes a WAL.
+
+
+def _inode(path: Path) -> int | None:
+    with suppress(OSError):
+        return Signature.of(path.stat()).inode
+    return None
