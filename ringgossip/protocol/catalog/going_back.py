@@ -1,4 +1,4 @@
-"""Notice that a shared model has gone back to an earlier state, as when its folder is restored.
+"""Notice that a shared model has gone back to an earlier content, as when its folder is restored.
 
 That may be deliberate, so it is published. But the next save would displace the one undo copy, which is the
 newest model. For a week, each version therefore names that model, and holders keep it as a second undo copy
@@ -13,7 +13,6 @@ from ringgossip.content.parts import is_note
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.drafts import has_gone_back
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF
 from ringgossip.protocol.core import Draft
 
@@ -33,7 +32,7 @@ def with_way_back(known: Record, draft: Draft, *, is_earlier_content: bool) -> D
     """Name in a draft the version from which its file last went back, if that is still to be kept."""
     before, now = known.life, draft.life.published_at
     sequence, at = before.went_back_from, before.went_back_at
-    goes_back = replaces_model(known, draft) and (is_earlier_content or has_gone_back(draft, known))
+    goes_back = is_earlier_content and replaces_model(known, draft)
     is_recent = now < at + _WEEK
     is_second_try = is_recent and at == before.published_at  # `known` is itself from a backup.
     is_undone = draft.metadata.get(ROLLBACK_OF) == f"{known.origin}@{sequence}"
