@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import trio
 
 from ringgossip.errors import TimedOut
 from tests.search import virtual_time
@@ -17,6 +18,13 @@ PLAYER = {"deliver": [MODELS]}
 
 def last(machine: Machine) -> Path:
     return machine.work / "models/last"
+
+
+def require_attributes(folder: Path) -> None:
+    try:
+        os.setxattr(folder, "user.probe", b"")
+    except (OSError, AttributeError):
+        pytest.skip("needs extended attributes")
 
 
 async def train(trainer: Machine, text: str) -> None:
@@ -54,11 +62,50 @@ def test_restored_delivery_gives_way_to_the_newest(tmp_path):
         assert last(b).read_text() == "newer"
         assert (b.work / "models/.ringgossip-backup.last.superseded").read_text() == "old"
 
-    try:
-        os.setxattr(tmp_path, "user.probe", b"")
-    except (OSError, AttributeError):
-        pytest.skip("needs extended attributes")
+    require_attributes(tmp_path)
     story(tmp_path)
+
+
+@pytest.mark.parametrize("path", ["models/last", "models/checkpoint-1/weights"])
+def test_restored_data_folder_does_not_put_its_old_model_back(tmp_path, path):
+    @on(a=MIRROR, b=PLAYER)
+    async def story(start: Start, a, b) -> None:
+        await save(a, path, text="old")
+        await b.stop(cleanly=True)
+        snapshot = shutil.copytree(b.data, tmp_path / "snapshot")
+        await start(b)
+        await save(a, path, text="newer")
+        await a.stop()
+        await b.stop()
+        shutil.rmtree(b.data)
+        snapshot.rename(b.data)
+        await start(b)
+        await rest()
+        assert (b.work / path).read_text() == "newer"
+        await start(a)
+        await trio.sleep(60)
+        await save(a, path, text="the newest")
+        assert (b.work / path).read_text() == "the newest"
+
+    require_attributes(tmp_path)
+    story(tmp_path)
+
+
+@on(a=MIRROR, b=PLAYER)
+async def test_restored_index_does_not_bring_its_old_shards_back(start: Start, a, b) -> None:
+    shards = [f"models/model-0000{number}-of-00002.bin" for number in (1, 2)]
+    for text in "old", "newer":
+        for path in *shards, "models/model.bin.index.json":
+            (a.work / path).write_text(f"{text} {path}" if path in shards else "{}")
+            virtual_time.touch(a.work / path)
+        await rest()
+        shutil.copytree(a.work, a.work.with_suffix(f".{text}"))
+    await a.stop(cleanly=True)
+    shutil.rmtree(a.work)
+    a.work.with_suffix(".old").rename(a.work)
+    await start(a)
+    await trio.sleep(60)
+    assert [(b.work / path).read_text() for path in shards] == [f"newer {path}" for path in shards]
 
 
 @on(a=MIRROR | PLAYER, b=PLAYER)

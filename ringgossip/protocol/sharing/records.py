@@ -104,6 +104,10 @@ class ShareRecords:
             if seen is None or not seen.preexisting:
                 del self._leftovers[name]
 
+    def instead_of_leftover(self, name: str) -> Target | None:
+        """Return our version of a name whose file is a leftover; None for any other file."""
+        return self.as_target(name) if name in self._leftovers else None
+
     def in_pieces(self) -> set[str]:
         """Return the folders that cannot become one version, because names inside them are listed."""
         return self._count_pieces().keys() - self.lone_metadata().keys()

@@ -160,7 +160,7 @@ class References:
                 seen.done = None
 
     def _contents(self, names: list[str]) -> list[Target] | _Obstacle:
-        """Return the published contents of these files, as they are in the folder."""
+        """Return the published contents of these files."""
         contents = []
         for name in names:
             seen = self._settling.seen[name]
@@ -168,7 +168,8 @@ class References:
                 return _Unknown.YET
             if seen.content is None:
                 return _Refusal(f"it refers to {name}, which is not published")
-            contents.append(seen.content)
+            # Holders still have a leftover's content as their step back, and would deliver it if we named it.
+            contents.append(self._records.instead_of_leftover(name) or seen.content)
         return contents
 
     # --- pointers ---------------------------------------------------------------------------------

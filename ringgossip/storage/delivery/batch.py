@@ -9,7 +9,7 @@ from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.delivered import Content, Entry
 from ringgossip.storage.delivery.adoption import ledger_file, name_ledger
 from ringgossip.storage.delivery.contents import signature_at
-from ringgossip.storage.delivery.labels import labelled_content, put_label
+from ringgossip.storage.delivery.labels import labelled_entry, put_label
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import RACED, Order, Unsettled
 from ringgossip.storage.delivery.ownership import Found, Ownership, has_commits
@@ -83,9 +83,9 @@ class Batch:
         """Label what is about to be the entry of `path`."""
         put_label(file, ledger_file(self._folder, self._data), path, entry)
 
-    def labelled(self, path: str) -> Content | None:
-        """Return the content that the label of `path` names."""
-        return labelled_content(self._folder, path, ledger_file(self._folder, self._data))
+    def labelled(self, path: str) -> Entry | None:
+        """Return the delivery that the label of `path` names."""
+        return labelled_entry(self._folder, path, ledger_file(self._folder, self._data))
 
     def place(self, lane: Lane, path: str, found: Found, new: Content, *, is_database: bool) -> Placed:
         """Move the staged content to `path`, if that is as it was found, and the old one to the lane."""

@@ -19,6 +19,7 @@ from pathlib import Path
 from ringgossip._base.durable import sync_file
 from ringgossip.content.checkpoints import is_of_one_rank
 from ringgossip.content.folders import Listing
+from ringgossip.content.order import is_older
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, may_append
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -194,12 +195,16 @@ class Delivery:
         is_shared = self._order.grace or self._order.published is not None
         if is_shared or self._record.kind != "models":
             return False
-        has_displaced_ours = self._before.contents and not self._order.once
-        earlier = self._batch.labelled(self._path) if has_displaced_ours else None
-        if earlier is not None and self._ownership.has(self._path, users, earlier):
-            return True
+        is_followed = (self._before.contents or self._before.signature) and not self._order.once
+        label = self._batch.labelled(self._path) if is_followed else None
+        if label is not None and self._ownership.has(self._path, users, label.contents[0]):
+            return not self._is_later(label)
         has_stood_in = not self._before.contents and self._before.signature == users
         return has_stood_in and not (self._folder / self._path).is_dir()
+
+    def _is_later(self, label: Entry) -> bool:
+        """Return whether a labelled delivery is ahead of us, because the data folder has gone back."""
+        return is_older(self._before, label) and is_older(self._record, label)
 
     def _is_of_another_rank(self) -> bool:
         """Return whether the user's folder complements this version, by a rank's file that it lacks."""

@@ -157,11 +157,10 @@ def _entry_of_label(file: Path, path: str, ledgers: Collection[Path]) -> Entry |
     return parse_entry(json.dumps(fields)) if is_in_place else None
 
 
-def labelled_content(folder: Path, path: str, ledger: Path) -> Content | None:
+def labelled_entry(folder: Path, path: str, ledger: Path) -> Entry | None:
     """Return what its label says was once delivered to `path`. Blocks."""
     with contextlib.suppress(*_UNREADABLE):
-        if entry := _entry_of_label(folder / path, path, [ledger]):
-            return entry.contents[0]
+        return _entry_of_label(folder / path, path, [ledger])
     return None
 
 
