@@ -246,3 +246,15 @@ async def test_expire_covers_a_deletion_since_the_last_scan(run: Run) -> None:
 def test_folder_that_vanishes_after_its_scan_has_no_deleted_names(tmp_path: Path) -> None:
     assert _missing_and_free(tmp_path, ["step-1"])[0] == ["step-1"]
     assert _missing_and_free(tmp_path / "unmounted", ["step-1"])[0] == []
+
+
+@on_peers()
+async def test_tidying_ends_all_but_the_last_copied_step_while_the_newest_is_unsent(run: Run) -> None:
+    old = ["step-1", "step-2", "part-1-0", "part-1-1"]
+    await run.save(*old)
+    await run.b.stop(cleanly=True)
+    run.b.settings["disk"] = {"floor_bytes": 2**60}
+    await run.nursery.start(run.b.run)
+    await run.save("step-3", "part-2-0", "part-2-1")
+    await run.save(delete=" ".join(old))
+    assert run.delivered() == {"step-2", "part-1-0", "part-1-1"}

@@ -8,6 +8,9 @@ its parts (`content/parts.py`), so a killed save replaces nothing either. A dele
 2. a successor has a copy elsewhere. It may have been deleted too, if rotation is faster than the link;
 3. so have the later single files that were there at its deletion, because they may replace it only together.
 
+Of several deleted steps of a model, only the last copied one waits for rule 3: the others may fill the disks
+on which the newest needs room.
+
 Scores have no order, so `best-0.25` replaces `best-0.31` only if it was there when that was deleted.
 
 The models of a numbered folder that was deleted whole are replaced only together, and by one other folder.
@@ -155,6 +158,7 @@ def _sweep(saves: list[Save], unsent_since: float) -> Iterator[tuple[Save, Stand
     present = _Frontier()
     deleted = _Frontier()
     copied = _Frontier()
+    deleted_and_copied = _Frontier()
     for save in sorted(saves, key=lambda save: (save.record.life.published_at, position(save.record)))[::-1]:
         record = save.record
         step = Step.of(record.kind, record.name)
@@ -163,6 +167,7 @@ def _sweep(saves: list[Save], unsent_since: float) -> Iterator[tuple[Save, Stand
                 unsent_since = min(unsent_since, save.since)
         elif present.replaces(step, record):
             is_replaced = copied.replaces(step, record) and save.since + GRACE < unsent_since
+            is_replaced |= _is_one_step(record) and deleted_and_copied.replaces(step, record)
             yield save, Standing.REPLACED if is_replaced else Standing.SUCCESSOR_UNSENT
         elif deleted.replaces(step, record):
             yield save, Standing.SUCCESSOR_DELETED
@@ -171,6 +176,15 @@ def _sweep(saves: list[Save], unsent_since: float) -> Iterator[tuple[Save, Stand
         (deleted if save.is_deleted else present).add(step, record)
         if save.is_copied:
             copied.add(step, record)
+        if save.is_copied and save.is_deleted:
+            deleted_and_copied.add(step, record)
+
+
+def _is_one_step(record: Record) -> bool:
+    """Return whether a model's name only counts time, so that a higher one is no other part of its save."""
+    file = basename(record.name)
+    counters = 2 if "epoch" in file and "step" in file else 1
+    return record.kind == "models" and len(step_of_file(file)) <= counters
 
 
 # --- steps of several files in one folder ---------------------------------------------------------
