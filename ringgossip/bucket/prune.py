@@ -52,6 +52,8 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
                 chains[at] = chains[at]._replace(covers=())
                 going = removable(record, job.expired, chains, kept)
     for at in going:
+        if 0 < job.keep_from <= chains[at].last:
+            continue
         versions = prefetched(read, groups[at], index.threads)
         if all(one is not None and not is_spared(one.record, record, job.expired) for one in versions):
             _delete(index, record.key, groups[at])

@@ -1,5 +1,6 @@
 """A trainer's accidents beside a bucket in a folder, on real peers in virtual time."""
 
+import json
 import shutil
 from pathlib import Path
 from unittest.mock import patch
@@ -7,9 +8,10 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from ringgossip.bucket.backend import BucketError
+from ringgossip.bucket.backend import BucketError, Refused
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.index import Index
+from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import TimedOut
 from tests.node.test_accidents import MIRROR, problems
 from tests.search.machine import Machine
@@ -151,3 +153,91 @@ async def test_second_trainer_follows_a_link_and_then_moves_it(start: Start, a, 
         last.symlink_to(folder)
         await save(trainer, f"models/{folder}/weights", f"models/{folder}/trainer_state.json", text=str(step))
         assert (b.work / "models/last/weights").read_text() == str(step)
+
+
+SHARDS = ["model-00001-of-00002.bin", "model-00002-of-00002.bin"]
+LAYOUTS = {
+    "steps": lambda step: [f"model_{step}.pt", f"optimizer_{step}.pt"],
+    "ranks": lambda step: [f"step_{step}_rank0.pt", f"step_{step}_rank1.pt"],
+    "folders": lambda step: [f"v{step}/model.pt", f"v{step}/optimizer.pt"],
+    "fixed pair": lambda step: ["model.pt", "optimizer.pt"],
+    "fixed shards": lambda step: SHARDS,
+    "resharded": lambda step: SHARDS if step > 1 else ["model.bin"],
+}
+
+
+async def rotate(trainer: Machine, names: list[str], step: int) -> None:
+    """Save these files, and delete all others."""
+    folder = trainer.work / "models"
+    for name in names:
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(f"step {step} of {name}")
+    if names == SHARDS:
+        (folder / "model.bin.index.json").write_text(json.dumps({"weight_map": dict(enumerate(names))}))
+    for path in folder.rglob("*"):
+        if path.suffix in (".pt", ".bin") and str(path.relative_to(folder)) not in names:
+            path.unlink()
+    await rest()
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_save_is_pruned_only_once_the_bucket_has_a_whole_later_one(layout: str, tmp_path: Path) -> None:
+    names_at = LAYOUTS[layout]
+    put = FolderBackend.put
+
+    def put_all_but_the_last_file(backend: FolderBackend, key: str, *content) -> None:
+        if any(f"/{names_at(step)[-1]}@" in key for step in (2, 3)):
+            raise Refused("it takes too long")
+        put(backend, key, *content)
+
+    @on(a=MIRROR, b={"deliver": [{"kind": "models"}]})
+    async def story(start: Start, a, b) -> None:
+        nas = await add_bucket(start, a, prune=True)
+
+        def first_save() -> list[str]:
+            texts = (file.read_text() for file in nas.glob("files/**/*") if file.is_file())
+            return sorted(text.split()[-1] for text in texts if text.startswith("step 1"))
+
+        await rotate(a, names_at(1), 1)
+        with patch.object(FolderBackend, "put", put_all_but_the_last_file):
+            await rotate(a, names_at(2), 2)
+            await rotate(a, names_at(3), 3)
+            await a.stop()  # A start scans the bucket, which finds what has expired.
+            await start(a)
+            await rest()
+            assert first_save() == names_at(1)
+            assert not any(any(nas.glob(f"records/{hash_of(name)}/*.withdrawn")) for name in names_at(1))
+            await a.stop()  # This ends the backoff.
+        await start(a)
+        await rest()
+        await rotate(a, names_at(4), 4)
+        await a.stop()
+        await start(a)
+        await rest()
+        assert first_save() == []
+
+    story(tmp_path)
+
+
+def hash_of(name: str) -> str:
+    return ArtifactKey("models", "a", name).hash.hex()
+
+
+@on(a=MIRROR)
+async def test_wait_warns_of_a_step_without_its_optimizer(start: Start, a) -> None:
+    await save(a, "models/model_1.pt", "models/optimizer_1.pt", "models/model_2.pt")
+    assert [model.name for model in await a.peer.wait_for_all("models") if model.warning] == ["model_2.pt"]
+
+
+@on(a={"share": [{"kind": "games"}], "deliver": [{"kind": "games"}]})
+async def test_restored_node_is_shown_its_own_games(start: Start, a) -> None:
+    await add_bucket(start, a)
+    await save(a, "games/own.jsonl", text="{}\n")
+    await a.stop()
+    restore(a)
+    (a.work / "games/own.jsonl").unlink()
+    await start(a)
+    [games] = await a.peer.wait_for_all("games")
+    assert "never delivered" in games.warning and Path(games.path).read_text() == "{}\n"
+    shutil.copy(games.path, a.work / "games")
+    assert await a.peer.wait_for_all("games") == []

@@ -44,3 +44,15 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
     assert not bucket.has(rest) and not any(key.endswith(".withdrawn") for key in bucket.objects)
     world.run(800.0)
     assert bucket.has(rest) and not bucket.has(old)
+
+
+def test_file_is_pruned_although_its_uploads_never_pause():
+    world = started(spec("a", replace(KEYS, prune=True)), spec("b"))
+    bucket = bucket_of(world)
+    bucket.bytes_per_second = MB / 30
+    for _ in range(15):
+        content = world.next_content(0, "models", "last", MB)
+        draft = Draft(world.new_number(), "models", "last", MB, content.chunk_size, content.root, {})
+        world.submit(0, draft, content)
+        world.run(20.0)
+    assert sum(key.startswith("files/") for key in bucket.objects) in (2, 3)

@@ -6,14 +6,17 @@ from pathlib import Path
 import trio
 
 from ringgossip._base.log import log
-from ringgossip.content.checkpoints import Step
+from ringgossip.content.checkpoints import Step, is_shard, step_of, step_of_file
 from ringgossip.content.extracts import is_extract
+from ringgossip.content.joint_saves import optimizer_stem
 from ringgossip.content.metadata import require_artifact_name
+from ringgossip.content.order import template
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import MAX_SEQUENCE, Record
+from ringgossip.content.sidecars import is_bundle
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity import PeerId
-from ringgossip.kinds import normalise_kind
+from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.waiting import Found, WaitForAll, WaitForArrival, wait_for_one
 from ringgossip.node.engine import Engine
@@ -156,6 +159,9 @@ class VersionVerbs:
         there = await waiting.run(_until(deadline))
         for found in there:
             own.require_whole(found.record, found.path)
+        torn = _torn_steps(there)
+        there = [found._replace(warning=found.warning or torn.get(found.path, "")) for found in there]
+        there = await self._own_games_in_no_folder(kind, deadline) + there
         unread = self._query.first_read_warning(trio.current_time())
         if not unread and self._query.may_be_outdated():
             unread = (
@@ -167,6 +173,30 @@ class VersionVerbs:
             self._delivered(found, _thinner_warning(found, there) or links.get(found.path) or unread)
             for found in there
         ]
+
+    async def _own_games_in_no_folder(self, kind: str, deadline: float) -> list[Found]:
+        """Fetch the games that this node published before a restore. No delivery brings them back."""
+        if not KINDS[kind].has_games:
+            return []
+        query = self._query
+        shares = [folder.share for folder in self._shares.folders() if folder.share.kind == kind]
+        found = []
+        for record in list(query.listed(kind)) if shares else ():
+            if record.origin != self._engine.core.name or query.is_ours(record):
+                continue
+            if is_extract(record.key) or is_bundle(record) or record.life.offloaded or record.life.renamed:
+                continue
+            is_back = any([await trio.Path(share.folder / record.name).exists() for share in shares])
+            if is_back or query.counting_of([record]) is None:
+                continue
+            artifact = await self.wait_for(kind, record.name, origin=record.origin, timeout=_until(deadline))
+            warning = (
+                "a node's own games are never delivered to it: before your program starts, copy those that "
+                f"you need from the paths in {self._engine.store.data} to {shares[0].folder}"
+            )
+            assert artifact.path is not None
+            found.append(Found(record, Path(artifact.path), warning))
+        return found
 
     async def _meet_members(self, seconds: float) -> None:
         """Give earlier members time to answer after a start. Requests wait only on a node with seeds."""
@@ -213,6 +243,26 @@ def _require_sequence(sequence: int) -> None:
 
 def _until(deadline: float) -> float:
     return max(0.0, round(deadline - trio.current_time(), 1))
+
+
+def _torn_steps(there: list[Found]) -> dict[Path, str]:
+    """Return a warning for each file that is later than its folder's last step with all ranks and state."""
+    folders: dict[Path, dict[tuple[int, ...], list[Path]]] = {}
+    for record, path, _ in there:
+        if record.kind == "models" and (step := step_of_file(step_of(path.name))):
+            folders.setdefault(path.parent, {}).setdefault(step, []).append(path)
+    warnings: dict[Path, str] = {}
+    for steps in folders.values():
+        fullest: list[Path] = []
+        for _, files in sorted(steps.items()):
+            has_parts = any(is_shard(file.name) or optimizer_stem(file.name) is not None for file in fullest)
+            is_alike = template(files[0].name) in (template(file.name) for file in fullest)
+            if len(files) >= len(fullest):
+                fullest = files
+            elif has_parts and is_alike:
+                text = f"the step of {files[0]} has fewer files than that of {fullest[0].name}"
+                warnings |= dict.fromkeys(files, f"{text}, so its save or upload may have been interrupted")
+    return warnings
 
 
 def _thinner_warning(found: Found, there: list[Found]) -> str:

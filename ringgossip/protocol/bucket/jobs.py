@@ -114,6 +114,7 @@ class Prune:
     record: Record
     expired: bool
     is_abandoned: bool = False  # Instead, delete only what an unfinished upload of this version has left.
+    keep_from: int = 0  # This version and all later ones stay: other files of their saves may be behind.
 
 
 Job = (

@@ -2,6 +2,9 @@
 
 The job itself decides what may go, by the rule in `pruning.py`. Deleting needs no space, so pruning goes on
 while uploads fail, and starts from the newest version that the bucket has.
+
+Files that are overwritten together reach a slow bucket at different rates. So their versions stay from the
+last save on that the bucket is known to have whole.
 """
 
 from collections.abc import Callable, Container
@@ -10,7 +13,9 @@ from typing import Final
 from ringgossip._base.bounded import put_newest
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.joint_saves import last_whole, partners_of
 from ringgossip.content.record import Record
+from ringgossip.content.shards import index_of, save_of, shards_of
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.jobs import Failed, Head, Prune, Unproven
@@ -21,6 +26,7 @@ from ringgossip.protocol.core import Out
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 _MAX_STORED: Final = 4096
+_MAX_SAVES: Final = 32
 
 
 class PruneQueue:
@@ -46,7 +52,8 @@ class PruneQueue:
         self._is_caught_up = is_caught_up
         self._queue: dict[bytes, None] = {}  # key hashes
         self.unproven: dict[bytes, tuple[str, int]] = {}  # key hash -> (artifact, bases that had to stay)
-        self._stored: dict[bytes, Record] = {}  # the version of a database that we last uploaded
+        self._stored: dict[bytes, Record] = {}  # the version of an artifact that we last uploaded
+        self._saves: dict[bytes, list[Record]] = {}  # our uploads of one file of a save, the latest first
         self._pruned: dict[bytes, int] = {}  # key hash -> the number of bases when we last pruned it
         # Versions whose upload failed. Their files have no record object, so no scan finds them.
         self._interrupted: dict[Record, None] = {}
@@ -60,8 +67,11 @@ class PruneQueue:
     def uploaded(self, record: Record) -> None:
         """Handle a version that we have stored as the newest."""
         self._interrupted.pop(record, None)
-        if self._is_enabled and KINDS[record.kind].live:
+        if self._is_enabled and not record.withdrawn:
             put_newest(self._stored, record.key.hash, record, _MAX_STORED)
+        earlier = self._saves.pop(record.key.hash, [])
+        if self._is_enabled and not record.withdrawn and (record.life.partners or index_of(record.name)):
+            put_newest(self._saves, record.key.hash, [record, *earlier][:_MAX_SAVES], _MAX_STORED)
 
     def base_added(self, record: Record) -> None:
         """Handle a version that we have stored whole."""
@@ -138,8 +148,36 @@ class PruneQueue:
         stored = None if self._catalog.unlisted(newest) else self._newest_stored(newest)
         # The author may have asked for more versions since the stored one.
         if stored is not None and bases_to_leave(stored) >= bases_to_leave(newest):
-            return Prune(stored, expired=False)
+            whole = self._in_last_whole_save(stored)
+            if whole != stored:
+                self._postpone(key_hash)
+            return None if whole is None else Prune(stored, expired=False, keep_from=whole.sequence)
         self._postpone(key_hash)
+        return None
+
+    def _in_last_whole_save(self, stored: Record) -> Record | None:
+        """Return a file's version in the last save that the bucket is known to have whole."""
+        if not (stored.life.partners or index_of(stored.name)):
+            return stored
+
+        def listed(name: str) -> Record | None:
+            own = self._catalog.get(stored.key._replace(name=name))
+            is_listed = own is not None and not self._catalog.unlisted(own)
+            return own if is_listed else self._catalog.latest(stored.kind, name)
+
+        def versions(name: str) -> list[Record]:
+            if (newest := listed(name)) is None:
+                return []
+            known = filter(None, (self._newest_stored(newest), *self._saves.get(newest.key.hash, ())))
+            return [record for record in dict.fromkeys(known) if record.sequence > newest.life.since]
+
+        index = listed(name) if (name := index_of(stored.name)) else None
+        if index is None or save_of(index) is None:
+            names = filter(listed, (stored.name, *partners_of(stored)))
+            return last_whole({name: versions(name) for name in names}).get(stored.name)
+        for version in versions(index.name):
+            if shards := shards_of(version, versions):
+                return next((file for file in (version, *shards) if file.key == stored.key), None)
         return None
 
     def _is_responsible(self, newest: Record) -> bool:

@@ -2,19 +2,31 @@
 
 Members may have the newer checkpoints of a series, or a file's new name, long before a slow bucket does. If
 the old name were withdrawn or pruned there first, a cluster that starts from the bucket would have neither.
+The files of one step, in a folder or side by side, replace others only together.
 Likewise a pointer must not get there before its target.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
+from functools import lru_cache
+from posixpath import basename, split
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.checkpoints import all_series, kin_series, numbered_folders
+from ringgossip.content.checkpoints import (
+    all_series,
+    kin_of,
+    kin_series,
+    numbered_folders,
+    step_of,
+    step_of_file,
+)
 from ringgossip.content.order import mirror_series, position
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
+from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.protocol.bucket.contents import Contents
 
@@ -36,7 +48,7 @@ class Successors:
         self._is_held = is_held
         self._catalog = catalog
         self._contents = contents
-        # Series, root or folder -> key hashes. Built on demand; its records may have changed since.
+        # Series, root, folder or step -> key hashes. Built on demand; its records may have changed since.
         self._index: dict[int | bytes | str, list[bytes]] = {}
         self._changes_left = 0
 
@@ -53,28 +65,47 @@ class Successors:
         catalog = self._catalog
         if is_bundle(end) and catalog.unlisted(end):  # Sidecars stay with their file.
             end = catalog.get(end.key._replace(name=subject_of(end.name))) or end
+        if self._awaits_new_shards(end):
+            return True
         is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_counted_out(end))
         if not (is_renamed or catalog.is_counted_out(end)):
             return False
         is_awaited = False
+        torn: set[tuple[str, str, bool]] = set()  # A save of many ranks is checked once.
         for other in self._group(end.root if is_renamed else end.series):
             presence = self._as_successor(other, end, is_renamed=is_renamed)
+            if presence is Presence.STORED and not is_renamed:
+                label = _save_label(other, end)
+                is_listed = not catalog.unlisted(other)
+                if (label, other.origin, is_listed) in torn or not self._has_save(label, other, end):
+                    torn.add((label, other.origin, is_listed))
+                    presence = Presence.AWAITED if is_listed else Presence.NONE
             if presence is Presence.STORED:
                 return False
             is_awaited |= presence is Presence.AWAITED
         return is_awaited
 
+    def _awaits_new_shards(self, end: Record) -> bool:
+        """Return whether a model has expired for one in another number of files, which the bucket lacks."""
+        name = index_of(end.name) or f"{end.name}.index.json"
+        if not (end.life.expired and name.endswith(INDEXES)):
+            return False
+        catalog = self._catalog
+        index = catalog.get(end.key._replace(name=name))
+        save = None if index is None else save_of(index)
+        names = [name.removesuffix(".index.json"), name, *shard_names(name, save.shards if save else 0)]
+        files = filter(None, (catalog.get(end.key._replace(name=file)) for file in names))
+        return any(not (catalog.unlisted(file) or self._contents.has(file)) for file in files)
+
     def _as_successor(self, other: Record, end: Record, *, is_renamed: bool) -> Presence:
         """Return whether the bucket has `other`; `NONE` unless that replaces the name which ends."""
         if other.kind != end.kind or is_bundle(other):
             return Presence.NONE
-        is_mirrored = end.series in (mirror_series(end.kind, end.name), kin_series(end))
-        if is_mirrored and not is_renamed and position(other)[0] < end.life.position:
+        is_rotated = end.series in (mirror_series(end.kind, end.name), kin_series(end))
+        if is_rotated and not is_renamed and position(other)[0] < end.life.position:
             return Presence.NONE  # An older checkpoint that the trainer keeps, such as its best.
         if lacks_parts(other.life.parts, of=end.life.parts):
             return Presence.NONE  # A killed save.
-        if end.life.folder_length and not self._has_folder_of(other, end):
-            return Presence.NONE if self._catalog.unlisted(other) else Presence.AWAITED
         if self._catalog.unlisted(other):
             # A bucket that never catches up has only expired names. The last one to expire stays.
             stays = self._has_content(other) and self._expired_later(other, end)
@@ -84,20 +115,31 @@ class Successors:
             replaces = is_own
             is_stored = self._contents.has(other)
         else:
-            replaces = (is_own or is_mirrored or bool(other.life.newest)) and not other.life.pinned
+            replaces = (is_own or is_rotated or bool(other.life.newest)) and not other.life.pinned
             is_stored = self._has_content(other)
         if not replaces:
             return Presence.NONE
         return Presence.STORED if is_stored else Presence.AWAITED
 
-    def _has_folder_of(self, other: Record, end: Record) -> bool:
-        """Return whether the bucket has all files of the folder that is to replace that of `end`."""
-        old = end.name[: end.life.folder_length]
-        new = "".join(f"{part}/" for part in other.name.split("/")[: old.count("/")])
-        is_listed = not self._catalog.unlisted(other)
-        files = (file for file in self._group(new) if (file.kind, file.origin) == (other.kind, other.origin))
-        current = (file for file in files if not (is_listed and self._catalog.unlisted(file)))
-        return new != old and all(map(self._has_content, current))
+    def _has_save(self, label: str, other: Record, end: Record) -> bool:
+        """Return whether the bucket has all files of the save of `other`, which has this label."""
+        catalog = self._catalog
+        old = _save_label(end, end)
+        if not label or (label == old and not end.life.folder_length):
+            return True
+        stored: Counter[str] = Counter()
+        for file in self._files(label, other):
+            if self._has_content(file):
+                stored[_role(file)] += 1
+            elif catalog.unlisted(other) or not catalog.unlisted(file):
+                return False
+        # A file of the later save may be unpublished so far, or have ended and left the memory.
+        ending = filter(self._has_content, filter(catalog.is_counted_out, self._files(old, end)))
+        return label != old and Counter(_role(file) for file in ending if not file.life.renamed) <= stored
+
+    def _files(self, label: str, like: Record) -> list[Record]:
+        files = dict.fromkeys(self._group(label))
+        return [file for file in files if file.key[:2] == like.key[:2] and not is_bundle(file)]
 
     def _has_content(self, newest: Record) -> bool:
         """Return whether the bucket's newest record of an artifact is a version of its present life."""
@@ -139,6 +181,30 @@ class Successors:
 
 
 def _labels(record: Record) -> list[int | bytes | str]:
-    return (
-        [*all_series(record), record.root, *numbered_folders(record.name)] if record.series else [record.root]
-    )
+    if not record.series:
+        return [record.root]
+    return [*all_series(record), record.root, *numbered_folders(record.name), *_steps(record)]
+
+
+def _save_label(file: Record, end: Record) -> str:
+    """Return the label of a file's save: a folder if `end` was deleted with one, otherwise a step, if any."""
+    depth = end.name[: end.life.folder_length].count("/")
+    return "".join(f"{part}/" for part in file.name.split("/")[:depth]) or "".join(_steps(file))
+
+
+def _role(file: Record) -> str:
+    """Return what a file has in common with its counterpart in another save."""
+    return kin_of(basename(file.name))
+
+
+def _steps(record: Record) -> list[str]:
+    """Return the label that `model_5.pt` shares with `optimizer_5.pt`, if a record has one."""
+    label = _step_label(record.name) if record.kind == "models" else ""
+    return [label] if label else []
+
+
+@lru_cache(4096)
+def _step_label(name: str) -> str:
+    folder, file = split(name)
+    step = step_of_file(step_of(file))
+    return f"{folder}/{step}" if step else ""

@@ -547,6 +547,8 @@ class Uploads:
             else:
                 is_busy = True
             self._next_at = now + _PAUSE if is_busy else now
+        if not self._placement.draining:
+            out += self._start_pruning(now)  # Or a file whose uploads never pause would never be pruned.
         out += self._start(now) + self._start_pruning(now)
         self._slot_at = self._slots.next_release(now) if any(self._ready.values()) else NEVER
         return out
