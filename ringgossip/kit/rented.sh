@@ -21,6 +21,7 @@
 set -u
 deliver=(--deliver models=./checkpoints)
 share=(--share games=./games)
+model_timeout=120  # seconds that the command waits for models, unless one is still downloading then
 holder_timeout=600 # seconds that a finished command's last files wait for a machine that is away
 worker_timeout=20  # seconds that its workers may take to stop
 export RINGGOSSIP_EPHEMERAL="${RINGGOSSIP_EPHEMERAL:-1}"
@@ -92,22 +93,35 @@ has_key() {
     [ -f "$config" ] && grep -qE "^([^#]*[{,])? *\"?$1\"?:" "$config"
 }
 
+# Print the user's own entries for a key: those in node.yaml, or else the second argument.
+entries_of() {
+    if has_key "$1"; then
+        awk -v key="$1" '{ sub(/#.*/, "") } /^[^ -]/ { is_in = 0 } $0 ~ key "\"?:" { is_in = 1 } is_in' "$config"
+    else
+        echo "$2"
+    fi
+}
+
 # Return whether the user's own `share:` entries name games, as a kind or as a folder.
 shares_games() {
-    entries="${RINGGOSSIP_SHARE:-}"
-    if has_key share; then
-        entries="$(awk '{ sub(/#.*/, "") } /^[^ -]/ { is_in = 0 } /share"?:/ { is_in = 1 } is_in' "$config")"
-    fi
-    [[ "$entries" =~ (^|[^[:alnum:]_-])games?([^[:alnum:]_-]|$) ]]
+    [[ "$(entries_of share "${RINGGOSSIP_SHARE:-}")" =~ (^|[^[:alnum:]_-])games?([^[:alnum:]_-]|$) ]]
+}
+
+# Return whether the user's own `deliver:` entries name models, or are an empty list.
+chooses_models() {
+    [[ "$(entries_of deliver "${RINGGOSSIP_DELIVER:-}")" =~ model|checkpoint|\[\ *\] ]]
 }
 
 # Keep the data folder beside the games, so that a container that returns with its volume is the same node.
 choose_data() {
     usual=/var/lib/ringgossip
     target="$(cd "$usual" 2> /dev/null && pwd -P)"
+    of_user="${XDG_DATA_HOME:-${HOME:-}/.local/share}/ringgossip"
     # Use a volume or an earlier run there, but not the link of a script that runs in another folder.
     if [ -w "$target" ] && [ "${target##*/}" != .ringgossip ]; then
         RINGGOSSIP_DATA="$target"
+    elif [ ! -d .ringgossip ] && [ -O "$of_user" ] && grep -qsF "=$(pwd -P)/games" "$of_user/last_command"; then
+        RINGGOSSIP_DATA="$of_user" # `ringgossip join` has run here, and a second node would send its games again.
     else
         RINGGOSSIP_DATA="$(pwd -P)/.ringgossip"
         # Commands in other shells look for the peer there.
@@ -118,9 +132,10 @@ choose_data() {
 
 # --- running ---
 
-# Wait for a process and return its exit code, however many signals interrupt `wait`.
+# Wait for a process and return its exit code. This polls, because bash's `wait` can miss an exit that
+# coincides with a signal, and then hangs.
 wait_for() {
-    while kill -0 "$1" 2> /dev/null; do wait "$1"; done
+    while kill -0 "$1" 2> /dev/null; do sleep 0.3; done
     wait "$1"
 }
 
@@ -161,6 +176,28 @@ await_peer() {
     done
 }
 
+downloads_model() {
+    with_source='"artifact": *"models/[^}]*"from": *\[[[:space:]]*"'
+    [[ "$(ringgossip transfers --json 2> /dev/null)" =~ $with_source ]]
+}
+
+# Wait for the models, and return the exit code of that wait. A large one may take many minutes.
+await_models() {
+    ringgossip wait models --all --delivered --timeout 1800 > /dev/null 2>&1 &
+    waiter=$!
+    deadline=$((SECONDS + model_timeout))
+    while [ "$stop" = 0 ] && kill -0 "$waiter" 2> /dev/null; do
+        if [ "$SECONDS" -ge "$deadline" ]; then
+            downloads_model || break
+            echo "waiting for a model that is still downloading: see 'ringgossip transfers'" >&2
+            deadline=$((SECONDS + model_timeout))
+        fi
+        sleep 0.2
+    done
+    kill -TERM "$waiter" 2> /dev/null
+    wait_for "$waiter"
+}
+
 # Fail if a peer that was started in another folder has our data folder: it would not send our games.
 check_folder() {
     [[ "$(ringgossip status --json 2> /dev/null)" =~ \"pid\":\ *([0-9]+) ]] || return 0
@@ -175,6 +212,28 @@ check_folder() {
 # Print the ids of the command's processes, also of those whose parent has ended.
 workers() {
     for file in $(grep -lszx "ONSTART_JOB=$job_id" /proc/[0-9]*/environ || true); do echo "${file//[^0-9]/}"; done
+}
+
+# Start an idle process that SIGINT ends, to learn whether that signal went to our whole process group.
+start_witness() {
+    (trap - INT; exec sleep infinity) > /dev/null 2>&1 &
+    witness=$!
+}
+
+# End that process, and return its exit code: 130 after SIGINT.
+stop_witness() {
+    kill -KILL "$witness"
+    wait "$witness"
+} 2> /dev/null
+
+# Ctrl-C in a terminal has reached the command already, and a second signal would interrupt its last save.
+interrupt_job() {
+    stop_witness
+    if [ "$?" != 130 ]; then
+        for worker in $(workers); do [ "$worker" = "$job" ] || kill -INT "$worker" 2> /dev/null; done
+        kill -INT "$job" 2> /dev/null
+    fi
+    start_witness
 }
 
 # A wrapper such as `bash run.sh` ends at a signal without passing it on.
@@ -210,19 +269,24 @@ run_beside() {
     await_peer || { wait_for "$keeper"; return; }
     check_folder || { stop_keeper; return 2; } # Another script may have started at the same time.
     # A program may load its model only once. Exit code 2 means that no models are delivered here.
-    ringgossip wait models --all --delivered --timeout 120 > /dev/null 2>&1 &
-    wait $!
+    await_models
     code=$?
     [ "$stop" = 0 ] || { wait_for "$keeper"; return; }
     [ "$code" = 0 ] || [ "$code" = 2 ] || echo "starting $1 without the newest models: see 'ringgossip status'" >&2
     job_id="$$-$RANDOM"
-    trap 'stop=1' TERM INT
-    ONSTART_JOB="$job_id" "$@" <&0 &
+    trap 'stop=TERM' TERM
+    trap 'stop=INT' INT
+    start_witness
+    (trap - INT QUIT; ONSTART_JOB="$job_id" exec "$@") <&0 & # With a plain `&`, it would ignore these signals.
     job=$!
-    trap 'stop=1; kill -TERM "$job" 2> /dev/null; ringgossip drain > /dev/null 2>&1 &' TERM INT
-    [ "$stop" = 0 ] || kill -TERM "$job" 2> /dev/null
+    trap 'stop=1; kill -TERM "$job" 2> /dev/null; ringgossip drain > /dev/null 2>&1 &' TERM
+    trap 'stop=1; interrupt_job; ringgossip drain > /dev/null 2>&1 &' INT
+    # Pass on a signal that came before these traps were set.
+    [ "$stop" = 0 ] || [ "$stop" = 1 ] || kill "-$stop" "$job" 2> /dev/null
     wait_for "$job"
     code=$?
+    trap 'stop=1' INT
+    stop_witness
     [ "$stop" = 0 ] || stop_workers
     last_drain
     drain_code=$?
@@ -257,7 +321,7 @@ if has_key data; then
 elif [ -z "${RINGGOSSIP_DATA:-}" ]; then
     choose_data
 fi
-if [ -n "${RINGGOSSIP_DELIVER:-}" ] || has_key deliver; then deliver=(); fi
+if chooses_models; then deliver=(); fi
 if shares_games; then share=(); fi
 
 if [ "$#" != 0 ] && [ "$1" != --stay ]; then

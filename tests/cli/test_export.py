@@ -284,6 +284,8 @@ esac
     [
         ("deliver: []", "--share games=./games"),
         ("share:\n- {kind: games, folder: out}", "--deliver models=./checkpoints"),
+        ("deliver: [{kind: models, folder: in}]", "--share games=./games"),
+        ("deliver: [{kind: npz, folder: in}]", "--deliver models=./checkpoints --share games=./games"),
         ("share: []", "--deliver models=./checkpoints --share games=./games"),
         ("deliver: []\nshare: [{kind: files, folder: logs}]\nwant: [games]", "--share games=./games"),
         ("# share: []", "--deliver models=./checkpoints --share games=./games"),
@@ -386,12 +388,12 @@ def test_start_script_sends_what_the_command_wrote_after_the_peer_ended(
     assert (tmp_path / "sent").exists()
 
 
-# A peer whose `drain` and `status` run the variables of those names.
+# A peer whose commands run the variables of their names.
 SCRIPTED = r"""#!/bin/bash
 case "$1" in
     peer) touch up; exec sleep 120 ;;
     members) [ -e up ] ;;
-    drain | status) eval "${!1:-}" ;;
+    drain | status | wait | transfers) eval "${!1:-}" ;;
 esac
 """
 
@@ -399,13 +401,15 @@ esac
 def run_job(folder: Path, capsys: Captured, job: str, **answers: str) -> int:
     """Run the start script with a shell command as its job, and return its exit code."""
     text = exported(capsys, "vast").replace("/var/lib", str(folder))
+    text = text.replace("model_timeout=120", "model_timeout=${model_timeout:-120}")
     (folder / "onstart.sh").write_text(re.sub(r"sleep [\d.]+", "sleep 0.05", text))
     (folder / "ringgossip.sh").write_text(SCRIPTED)
     (folder / "ringgossip.sh").chmod(0o755)
     (folder / "bin").mkdir()
     (folder / "bin/ringgossip").symlink_to(folder / "ringgossip.sh")
     around = {"PATH": f"{folder}/bin:{os.environ['PATH']}", **answers}
-    return subprocess.call(["bash", "onstart.sh", "bash", "-c", job], cwd=folder, env=around, timeout=TIMEOUT)
+    command = ["env", "--default-signal", "bash", "onstart.sh", "bash", "-c", job]
+    return subprocess.call(command, cwd=folder, env=around, timeout=TIMEOUT, start_new_session=True)
 
 
 def test_start_script_does_not_take_the_data_of_another_folder(tmp_path: Path, capsys: Captured) -> None:
@@ -434,3 +438,29 @@ def test_start_script_stops_the_workers_of_a_wrapper_before_it_drains(
     worker = "trap ': > game; exit' TERM; kill $PPID; for _ in {1..600}; do sleep 0.1; done"
     run_job(tmp_path, capsys, f"({worker}) & wait", drain="cp game sent")
     assert (tmp_path / "sent").exists()
+
+
+@pytest.mark.parametrize("target", ["0", "$PPID"], ids=["group", "script"])
+def test_command_saves_at_ctrl_c_before_the_drain(target: str, tmp_path: Path, capsys: Captured) -> None:
+    job = f"trap ': > game; exit' INT; kill -INT {target}; for _ in {{1..600}}; do sleep 0.1; done"
+    run_job(tmp_path, capsys, job, drain="cp game sent")
+    assert (tmp_path / "sent").exists()
+
+
+@pytest.mark.parametrize(("sources", "code"), [(["A"], 0), ([], 1)])
+def test_start_script_waits_on_only_for_a_model_that_is_downloading(
+    sources: list[str], code: int, tmp_path: Path, capsys: Captured
+) -> None:
+    listing = json.dumps({"transfers": [{"artifact": "models/A/m", "from": sources}]}, indent=2)
+    answers = {
+        "transfers": f"echo '{listing}'; mkdir asked || touch model",
+        "wait": "until [ -e model ]; do sleep 0.05; done",
+    }
+    assert run_job(tmp_path, capsys, "[ -e model ]", model_timeout="0", **answers) == code
+
+
+def test_start_script_continues_the_node_that_joined_in_its_folder(tmp_path: Path, capsys: Captured) -> None:
+    data = tmp_path / ".local/share/ringgossip"
+    data.mkdir(parents=True)
+    (data / "last_command").write_text(f"ringgossip peer --share games={tmp_path}/games")
+    assert run_job(tmp_path, capsys, f"[ $RINGGOSSIP_DATA = {data} ]", HOME=str(tmp_path)) == 0
