@@ -12,6 +12,7 @@ JOIN_TOKEN = "join.token"
 LAST_COMMAND = "last_command"  # how `start`, `join` or `peer` last ran on this folder
 
 ROOT_DATA = Path("/var/lib/ringgossip")
+_SCRIPT_DATA = Path(".ringgossip")  # where `kit/rented.sh` keeps its node
 
 _MAX_COMMAND_BYTES = 1 << 16
 
@@ -20,7 +21,18 @@ def default_data() -> Path:
     """Return the default data folder of a peer that has no node.yaml."""
     if os.geteuid() == 0:
         return ROOT_DATA
-    return Path(os.environ.get("XDG_DATA_HOME") or _home() / ".local/share") / "ringgossip"
+    usual = Path(os.environ.get("XDG_DATA_HOME") or _home() / ".local/share") / "ringgossip"
+    # For root, the start script links `ROOT_DATA` to its folder. A home may be shared by many machines.
+    if _has_our_node(_SCRIPT_DATA) and not os.path.exists(usual / "index.db"):  # noqa: PTH110
+        return _SCRIPT_DATA.absolute()
+    return usual
+
+
+def _has_our_node(data: Path) -> bool:
+    try:
+        return data.lstat().st_uid in (0, os.geteuid()) and (data / "index.db").stat().st_uid == os.geteuid()
+    except OSError:
+        return False
 
 
 def _home() -> Path:

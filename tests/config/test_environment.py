@@ -1,5 +1,6 @@
 """Configuration from environment variables alone."""
 
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -72,3 +73,15 @@ def test_user_without_a_home_has_a_default_data_folder(monkeypatch: pytest.Monke
     monkeypatch.setattr("os.geteuid", lambda: 54321)
     monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
     assert default_data() == Path("/.local/share/ringgossip")
+
+
+def test_commands_of_a_user_find_the_start_scripts_node(tmp_path: Path, monkeypatch: Any) -> None:
+    user = os.geteuid() or 1500
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    for data in (tmp_path / ".ringgossip", tmp_path / "ringgossip"):  # The usual folder takes precedence.
+        data.mkdir()
+        (data / "index.db").touch()
+        os.chown(data / "index.db", user, -1)
+        assert default_data() == data
