@@ -44,7 +44,7 @@ class Bug(NamedTuple):
     def plant(self, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(self.owner, self.name, self.wrap(getattr(self.owner, self.name)))
         if self.without_undo:
-            patch.setattr(Versions, "_previous", lambda versions, key: None)
+            patch.setattr(Versions, "_previous", lambda versions, key: [])
 
 
 def returns(value: object) -> Callable[[Any], Any]:

@@ -213,3 +213,7 @@ def test_fault_that_the_search_found_stays_fixed(name: str) -> None:
     story, held = FOUND[name]
     ending = play(story)
     assert {node: ending.held(node) for node in held} == held
+
+
+def test_files_found_after_the_clock_was_set_back_count_by_their_steps() -> None:
+    assert run_seed(drawn(9040), 9040).passed

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from ringgossip.config.settings import RetentionRule
+from ringgossip.content.order import numbers
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
@@ -81,6 +82,10 @@ class Version:
         """Its place in a series: the file's time, but no later than its publication."""
         life = self.records[0].life
         return min(life.modified_ns / 1e9, life.published_at / 1e3)
+
+    def is_found_after(self, other: "Version") -> bool:
+        """Return whether a starting peer found both, and this has the higher step, whatever its time."""
+        return self.cause is other.cause is Cause.FOUND and numbers(self.key.name) > numbers(other.key.name)
 
 
 def matching(rules: Iterable[RetentionRule], key: ArtifactKey) -> list[RetentionRule]:
@@ -222,6 +227,7 @@ class Ledger:
             if other.key != version.key and matching([rule], other.key)
             if other.key.origin == version.key.origin or rule.authors == "all"
             if other.position + self.slack >= version.position
+            or other.is_found_after(version)
             or (other.cause is Cause.USER and other.at >= version.at)
             if is_safe(other.receivers, other.key.origin)
         }
