@@ -142,6 +142,10 @@ class Deletion(NamedTuple):
     games: int
     since: int  # Every version from this sequence to that last one has them all.
 
+    def combined(self, other: "Deletion") -> "Deletion":
+        """Merge two findings, which may be about the same games."""
+        return Deletion(max(self.games, other.games), max(self.since, other.since))
+
 
 NO_DELETION: Final = Deletion(0, 0)
 

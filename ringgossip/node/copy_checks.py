@@ -16,6 +16,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import ThreadPools
 from ringgossip.node.disk_effects import DiskHost
 from ringgossip.protocol.core import CheckCopy, CompareGames, GameId
+from ringgossip.storage.snapshots.samples import has_rows_of_its_own
 from ringgossip.storage.store import Store
 
 _HASHED_AT_ONCE = 1 << 25  # Bytes hashed in one step. This is a multiple of every chunk size.
@@ -81,4 +82,8 @@ class CopyChecks:
         pairs = zip(paths[1:], effect.others, strict=True)
         versions = [Version(path, other.sequence > record.sequence) for path, other in pairs]
         compare = partial(missing_game, paths[0], versions, effect.witness, self.stop.is_set)
-        return await self._pools.copiers.call(compare) or ()
+        if missing := await self._pools.copiers.call(compare):
+            return missing
+        # A table may hold the data of games without naming them.
+        has_own_rows = await self._pools.copiers.call(partial(has_rows_of_its_own, paths[0], paths[1:]))
+        return ("",) if has_own_rows else ()

@@ -388,4 +388,6 @@ def _why_kept(record: Record, stays: Stays) -> str:
         return FORKED
     if record.is_jsonl:
         return "no other version here begins with all its lines"
+    if stays.witness == ("",):
+        return "some of its rows are in no other version here"
     return f"game {printable(stays.witness[0])[:100]} is in no other version here"

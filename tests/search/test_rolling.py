@@ -77,3 +77,16 @@ async def test_drain_fails_for_a_predecessor_that_was_written_to(start: Start, a
     await start(b)
     await rest()
     assert warnings(b) == ["deleted_games_set_aside"] and not (await b.peer.drain()).complete
+
+
+@on(**PAIR)
+async def test_deleted_rows_stay_although_they_name_no_game(start: Start, a, b) -> None:
+    with closing(sqlite3.connect(a.work / "games/s.db")) as writer, writer:
+        writer.execute("CREATE TABLE games(id INTEGER PRIMARY KEY)")
+        writer.execute("CREATE TABLE positions(board)")
+        writer.executemany("INSERT INTO positions VALUES(?)", [(board,) for board in range(100)])
+    await rest()
+    with closing(sqlite3.connect(a.work / "games/s.db")) as writer, writer:
+        writer.execute("DELETE FROM positions")
+    await trio.sleep(60)
+    assert kept(b) == 1

@@ -17,7 +17,13 @@ from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.storage.incoming import partial
 from ringgossip.storage.index import tables
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.snapshots.samples import Continuity, Sample, is_begun_again, take_sample
+from ringgossip.storage.snapshots.samples import (
+    Continuity,
+    Sample,
+    has_rows_of_its_own,
+    is_begun_again,
+    take_sample,
+)
 from ringgossip.storage.store import Store
 
 
@@ -364,7 +370,7 @@ def test_rows_of_another_table_count_as_games(tmp_path: Path) -> None:
         (EPISODES + "CREATE TABLE queue(job); INSERT INTO queue VALUES(1)", (0, 0)),
         (EPISODES + "UPDATE episodes SET priority = -id; DELETE FROM queue", (0, 0)),
         (roll, (100, 2)),
-        (roll, (100, 0)),  # Version 2 has these too.
+        (roll, (100, 2)),  # Version 2 has these too.
         (roll, (100, 4)),
         (f"DROP TABLE episodes; {EPISODES}", (200, 5)),
         (f"DROP TABLE episodes; {EPISODES}", (100, 6)),
@@ -379,4 +385,42 @@ def test_rows_of_another_table_count_as_games(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seen", Continuity)
 def test_watched_games_are_known_by_their_payload(column: str, seen: Continuity) -> None:
     is_new = verdict(EPISODES.replace("episodes", "games"), f"UPDATE games SET {column} = -id", seen=seen)
-    assert is_new == (column == "body" or seen < Continuity.WATCHED)
+    assert is_new == (column == "body" or seen is Continuity.INTERRUPTED)
+
+
+RESULTS = "CREATE TABLE games(id INTEGER PRIMARY KEY, winner);" + fill_sql("games", "i, 1", 20)
+QUEUE = "CREATE TABLE queue(job);" + fill_sql("queue", "1", 300)
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "games"),
+    [
+        (EPISODES + RESULTS, "DELETE FROM episodes WHERE id <= 50", 10),
+        (EPISODES + RESULTS, "DROP TABLE episodes", 20),
+        (EPISODES + RESULTS, "DELETE FROM episodes WHERE id > 97", 0),
+        (EPISODES + QUEUE, "DELETE FROM episodes", 100),
+        (EPISODES + QUEUE, "DELETE FROM queue", 0),
+        (QUEUE, EPISODES, 0),
+        (EPISODES + "CREATE VIEW games AS SELECT * FROM episodes", "DELETE FROM episodes WHERE id < 4", 3),
+        (EPISODES, "DELETE FROM episodes WHERE id = 3", 1),
+        (EPISODES, "UPDATE episodes SET body = randomblob(200) WHERE id > 97", 0),
+        (EPISODES.replace("episodes", "games"), "UPDATE games SET body = NULL WHERE id < 3", 2),
+    ],
+    ids=range(10),
+)
+def test_deletions_count_wherever_the_data_is(tmp_path: Path, before: str, change: str, games: int) -> None:
+    _, taken = snapshots_after(tmp_path, before, change)
+    assert taken.deletion == (games, 1 if games else 0)
+
+
+def test_window_beside_the_games_needs_one_copy_for_each_turn(tmp_path: Path) -> None:
+    roll = f"{EPISODES} DELETE FROM episodes WHERE id <= (SELECT max(id) - 200 FROM episodes)"
+    taken = snapshots_after(tmp_path, RESULTS + 2 * EPISODES, roll, roll, roll)
+    assert [snapshot.deletion for snapshot in taken] == [(0, 0), (10, 1), (10, 0), (10, 3)]
+
+
+def test_rows_may_be_spread_over_an_older_and_a_newer_copy(tmp_path: Path) -> None:
+    snapshots_after(tmp_path, RESULTS + EPISODES, EPISODES, "DELETE FROM episodes WHERE id < 50")
+    older, middle, newer = (tmp_path / name for name in "012")
+    assert has_rows_of_its_own(middle, [newer]) and has_rows_of_its_own(middle, [older])
+    assert not has_rows_of_its_own(middle, [newer, older])

@@ -89,8 +89,6 @@ class Followed:
             return Continuity.INTERRUPTED
         if self.tracker.knows_changes(since_pass=False):
             since_last = Continuity.FOLLOWED
-        elif self.wal_mode and self.tracker.is_watching:
-            since_last = Continuity.WATCHED
         else:
             since_last = Continuity.SAME_FILE
         return min(self._samples[sample], since_last)

@@ -44,7 +44,7 @@ from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
-from ringgossip.storage.snapshots.roster import Run, Summary, read_played, summarise
+from ringgossip.storage.snapshots.roster import Run, Summary, read_played, read_runs, summarise
 from ringgossip.storage.snapshots.samples import (
     Sample,
     deleted_rows,
@@ -62,6 +62,7 @@ from ringgossip.storage.snapshots.state import CommittedState
 PARENT_CHECK_SECONDS = 5.0
 MAX_REQUEST_BYTES = 1 << 20
 SYNC_SECONDS = 0.05  # interval between syncs during a copy
+_MAX_LISTED_ROWS = 100_000  # Listing this many takes about a tenth of a second.
 
 TOO_LARGE = "integrity not checked: it is large"
 # Constraint violations: rows that predate a constraint, or were written while it was not enforced. The pages
@@ -120,30 +121,36 @@ class _Examiner:
             self._emptied = emptied_games(database, earlier)
             # Up to 0.5.0, a version has only its sample to compare with.
             self._lost_unsummarised = earlier.finished is None and lacks_sampled_game(database, earlier)
-            self._deleted_rows = deleted_rows(database, earlier, sample, self._sequence)
+            self._deleted_rows = deleted_rows(database, earlier, sample, self._sequence, continuity)
         self.sample = sample.pack()
 
     def find_played(self, copy: Path) -> None:
-        """Look up a move of each game, in a snapshot that is small enough to be read in full."""
+        """List the games with moves, or the rows that stand for games, in a snapshot that is small enough."""
         sample = Sample.unpack(self.sample)
-        if sample.link:
-            with _open(copy) as database:
+        table = sample.largest_table
+        with _open(copy) as database:
+            if sample.link:
                 self._played = read_played(database, sample.key[0], sample.link)
-            sample.played = None if self._played is None else summarise(self._played)
+            elif table is not None and table.rowids is not None and table.rows <= _MAX_LISTED_ROWS:
+                self._played = read_runs(database, table=table.table)
+        if self._played is not None:
+            sample.played = summarise(self._played)
             self.sample = sample.pack()
 
     def deletion(self) -> Deletion:
         """Return what the finished snapshot lacks of the earlier version."""
-        if self._finished is None:
-            return NO_DELETION if self.begun_again else self._deleted_rows
         known, sequence = self._known, self._sequence
         earlier = Sample() if self.begun_again else Sample.unpack(self._earlier)
-        known.roster.published(self._name, sequence, earlier.finished)
-        deletion = known.roster.compare(*self._finished, sequence, self._emptied)
+        deletion = NO_DELETION if self.begun_again else self._deleted_rows
         if self._played is not None:
-            known.played.published(self._name, sequence, earlier.played)
+            is_same_table = earlier.listed_table == Sample.unpack(self.sample).listed_table
+            known.played.published(self._name, sequence, earlier.played if is_same_table else None)
             emptied = known.played.compare(self._played, summarise(self._played), sequence)
-            deletion = Deletion(max(deletion.games, emptied.games), max(deletion.since, emptied.since))
+            deletion = deletion.combined(emptied)
+        if self._finished is None:
+            return deletion
+        known.roster.published(self._name, sequence, earlier.finished)
+        deletion = deletion.combined(known.roster.compare(*self._finished, sequence, self._emptied))
         return Deletion(1, sequence) if self._lost_unsummarised and not self.begun_again else deletion
 
 

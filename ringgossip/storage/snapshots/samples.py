@@ -9,24 +9,24 @@ Whether a changed row was edited or is another game depends on what the peer has
 | `Continuity` | a changed row without moves |
 |---|---|
 | `INTERRUPTED` | in both of the last two finished games means a restore |
-| `SAME_FILE` | counts only if most sampled games have changed |
-| `WATCHED` | likewise, by its payload if it has one |
+| `SAME_FILE` | counts only if most sampled games have changed, by their payload if they have one |
 | `FOLLOWED` | likewise, by its payload, or else without flags. A restore can use the WAL too |
 
 The *payload* is the columns whose values are long, and differ in all sampled rows.
 
 Every query is an index lookup, so the cost does not depend on the size of the database. Without a
 table `games`, the same file continues the database, and so does another that has all sampled rows.
-The rows of the largest table then stand for the games: see `deleted_rows`.
+Without `game_moves`, any large table may hold the data of the games: see `deleted_rows`.
 """
 
 import contextlib
 import fcntl
+import math
 import os
 import sqlite3
 from collections.abc import Sequence
 from enum import Enum, IntEnum, auto
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,7 +35,7 @@ import msgspec
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds.games import Queryable, uri_of
-from ringgossip.storage.snapshots.roster import IN_PROGRESS, Run, Summary, read_game
+from ringgossip.storage.snapshots.roster import IN_PROGRESS, Run, Summary, quoted, read_game
 
 _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
@@ -44,6 +44,7 @@ _FLAG_VALUES: Final = 2  # A column with no more different values in the sample 
 _PAYLOAD_BYTES: Final = 65  # longer than an id, a time or a hash
 _MAX_ROWS: Final = 2**30  # Rowids that are further apart do not count rows.
 _MAX_TABLES: Final = 64
+_MIN_TABLE_SHARE: Final = 0.1  # of the largest table's bytes. A smaller table is taken for a queue or a log.
 _MOVES: Final = 16  # The last moves are compared, because many games share an opening.
 _MIN_MOVES: Final = 5  # Fewer moves do not identify a game.
 _MAX_KEY_BYTES: Final = 1024
@@ -57,7 +58,6 @@ class Continuity(IntEnum):
 
     INTERRUPTED = auto()  # The peer was off, or the file was replaced.
     SAME_FILE = auto()
-    WATCHED = auto()  # A WAL was missed, but the file was not copied over.
     FOLLOWED = auto()  # Each write was seen in the WAL.
 
 
@@ -90,9 +90,11 @@ class Sample(msgspec.Struct, array_like=True):
     is_ordered: bool = False  # `games` begins with the newest
     tables: "list[Sample] | None" = None  # without a table `games`: a sample of each table
     finished: Summary | None = None  # of all finished games
-    played: Summary | None = None  # of those that have moves; None for a large database
+    played: Summary | None = None  # of those with moves, or of `largest_table`; None for a large database
     rowids: tuple[int, int] | None = None  # the first and the last, for one of `tables`
     kept_up_to: int | None = None  # the last rowid of the version that holders keep for deleted rows
+    row_bytes: int = 1  # an estimate
+    others: "list[Sample]" = []  # with `games` but without `game_moves`: a sample of each other table
 
     @property
     def rows(self) -> int:
@@ -100,10 +102,26 @@ class Sample(msgspec.Struct, array_like=True):
         return len(self.games or ()) if self.rowids is None else self.rowids[1] - self.rowids[0] + 1
 
     @property
+    def size(self) -> int:
+        """An estimate of the table's bytes."""
+        return self.rows * self.row_bytes
+
+    @property
+    def large_tables(self) -> "list[Sample]":
+        """Other than `games`. A few rows are taken for settings or a state."""
+        tables = [table for table in self.tables or self.others if table.rows >= _SPREAD]
+        largest = max(table.size for table in (self, *tables))
+        return [table for table in tables if table.size >= _MIN_TABLE_SHARE * largest]
+
+    @property
     def largest_table(self) -> "Sample | None":
-        """Of a database without a table `games`. A few rows are taken for settings or a state."""
-        tables = (table for table in self.tables or () if table.rows >= _SPREAD)
-        return max(tables, key=lambda table: table.rows, default=None)
+        """Of a database without a table `games`."""
+        return max(self.large_tables, key=lambda table: table.size, default=None) if self.tables else None
+
+    @property
+    def listed_table(self) -> str:
+        """The table that `played` summarises."""
+        return (self.largest_table or self).table
 
     @property
     def inode(self) -> int | None:
@@ -137,10 +155,10 @@ def take_sample(database: Queryable, file: str) -> Sample:
         tables = {name for (name,) in database.execute(query)}
         if not tables:
             return Sample(file, [])
+        names = sorted(name for name in tables - {"games"} if not name.startswith("sqlite_"))
         if "games" in tables:
-            return _sample_games(database, file)
+            return _sample_games(database, file, names[:_MAX_TABLES])
         if len(tables) <= _MAX_TABLES:
-            names = sorted(name for name in tables if not name.startswith("sqlite_"))
             return Sample(file, tables=[_sample_table(database, file, name) for name in names])
     return Sample(file)
 
@@ -151,7 +169,7 @@ def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: 
         return file != earlier.file and not _has_rows(database, file, earlier)
     if continuity is Continuity.FOLLOWED:
         games = _reduced(earlier, _payload(earlier) or _without_flags(earlier))
-    elif continuity is Continuity.WATCHED and (payload := _payload(earlier)):
+    elif continuity is Continuity.SAME_FILE and (payload := _payload(earlier)):
         games = _reduced(earlier, payload)
     else:
         games = earlier.games
@@ -176,47 +194,58 @@ def lacks_sampled_game(database: Queryable, earlier: Sample) -> bool:
 
 
 def emptied_games(database: Queryable, earlier: Sample) -> Run:
-    """Return the sampled finished games that have lost all their moves, and the next newer one of each.
+    """Return the sampled finished games that have lost their moves or long values, each with the next newer.
 
     A clean-up often deletes the moves first. It may have reached any game before that next one.
     """
-    finished = [game for game in earlier.games or () if game.last_move is not None and not game.in_progress]
+    if earlier.table != "games" or len(earlier.key) != 1:
+        return b""
+    finished = [game for game in earlier.games or () if _has_content(earlier, game) and not game.in_progress]
     found = b""
     with contextlib.suppress(sqlite3.Error, UnicodeError):
         for newer, game in pairwise(finished[:1] + finished):
-            if _moves(database, earlier, game.key[0], 2**63 - 1):
+            if not _is_emptied(database, earlier, game):
                 continue
             if emptied := read_game(database, earlier.key[0], game.key[0]):
                 found += emptied + read_game(database, earlier.key[0], newer.key[0])
     return found
 
 
-def deleted_rows(database: Queryable, earlier: Sample, sample: Sample, sequence: int) -> Deletion:
-    """Estimate what a database without games has lost since version `sequence`, and update `sample`.
+def deleted_rows(
+    database: Queryable, earlier: Sample, sample: Sample, sequence: int, continuity: Continuity
+) -> Deletion:
+    """Estimate what the large tables have lost since version `sequence`, and update `sample`.
 
-    Rowids show when a rolling window has moved beyond the version that holders keep already.
+    Holders compare the result with the number of games, so it is that number times the lost share.
     """
-    before = earlier.largest_table
-    if before is None:
+    tables = earlier.large_tables
+    if not tables:
         return NO_DELETION
-    after = next((table for table in sample.tables or () if table.table == before.table), Sample())
-    try:
-        is_lost = [not _is_same(database, before, row, "") for row in _reduced(before, _payload(before))]
-    except (sqlite3.Error, UnicodeError):
-        is_lost = [True]
-    lost = before.rows * sum(is_lost) // len(is_lost) if any(is_lost) else 0
-    if before.rowids is None or after.rowids is None or after.rowids < before.rowids:
-        return Deletion(lost, sequence) if lost else NO_DELETION  # Rowids may be used again.
-    first, last = before.rowids
-    oldest_deleted = min(after.rowids[0] - first, _MAX_ROWS)
-    after.kept_up_to = before.kept_up_to
-    if not lost:
-        return NO_DELETION
-    is_window = oldest_deleted > 0 and is_lost == sorted(is_lost)
-    if is_window and before.kept_up_to is not None and after.rowids[0] <= before.kept_up_to + 1:
-        return Deletion(oldest_deleted, 0)  # The record keeps the sequence that it has.
-    after.kept_up_to = last
-    return Deletion(oldest_deleted if is_window else lost, sequence)
+    largest = max(earlier, *tables, key=lambda table: table.size)
+    games = (earlier.finished.games if earlier.finished else 0) or largest.rows
+    later = {table.table: table for table in sample.tables or sample.others}
+    went_with_games = lacks_sampled_game(database, earlier)
+    found = NO_DELETION
+    for before in tables:
+        is_lost = _lost_rows(database, before, continuity)
+        if earlier.others and not any(is_lost[_NEWEST:]):
+            is_lost = []  # The newest rows may be those of an aborted game.
+        after = later.get(before.table, Sample())
+        rows, since = _deleted_from(before, after, is_lost, sequence, only_window=went_with_games)
+        found = found.combined(Deletion(math.ceil(games * rows * before.row_bytes / largest.size), since))
+    return found
+
+
+def has_rows_of_its_own(old: Path, others: Sequence[Path]) -> bool:
+    """Return whether a sampled row of a large table is in no other copy. Raises `sqlite3.Error`."""
+    with open_copy(old) as database:
+        tables = take_sample(database, "").large_tables
+    by_copy = []
+    for other in others:
+        with open_copy(other) as database:
+            by_table = [_lost_rows(database, table, Continuity.SAME_FILE) for table in tables]
+        by_copy.append(chain.from_iterable(by_table))
+    return any(map(all, zip(*by_copy, strict=True)))
 
 
 def overlap(database: sqlite3.Connection, sample: Sample) -> Overlap:
@@ -257,7 +286,7 @@ def open_copy(path: Path) -> "contextlib.closing[sqlite3.Connection]":
 # --- sampling -------------------------------------------------------------------------------------
 
 
-def _sample_games(database: Queryable, file: str) -> Sample:
+def _sample_games(database: Queryable, file: str, others: list[str]) -> Sample:
     sample = _describe(database, file, "games")
     moves = {name.lower() for name, _ in _columns(database, "game_moves")}
     links = [name for name in ("game_id", *sample.key) if name.lower() in moves]
@@ -266,20 +295,31 @@ def _sample_games(database: Queryable, file: str) -> Sample:
             sample.link = links[0]
         elif _keys(database, of_moves := _describe(database, file, "game_moves"))[0]:
             sample = of_moves  # Finding one game's moves would scan the table, so sample single moves.
+    elif others:
+        with contextlib.suppress(sqlite3.Error, UnicodeError):  # The games are sampled all the same.
+            _measure(database, sample)
+            sample.others = [_sample_table(database, file, name) for name in others]
     return _filled(database, sample)
 
 
 def _sample_table(database: Queryable, file: str, table: str) -> Sample:
     sample = _filled(database, _describe(database, file, table))
-    with contextlib.suppress(sqlite3.OperationalError):  # WITHOUT ROWID
-        first, last = _rowid_range(database, table)
-        if isinstance(first, int) and isinstance(last, int) and last - first < _MAX_ROWS:
-            sample.rowids = first, last
+    _measure(database, sample)
     return sample
 
 
+def _measure(database: Queryable, sample: Sample) -> None:
+    lengths = ", ".join(f"length({_column(name)})" for name in sample.columns)
+    rows = database.execute(f"SELECT {lengths} FROM {quoted(sample.table)} AS t LIMIT {_SPREAD}").fetchall()
+    sample.row_bytes = 1 + sum(length or 0 for row in rows for length in row) // max(1, len(rows))
+    with contextlib.suppress(sqlite3.OperationalError):  # WITHOUT ROWID
+        first, last = _rowid_range(database, sample.table)
+        if isinstance(first, int) and isinstance(last, int) and last - first < _MAX_ROWS:
+            sample.rowids = first, last
+
+
 def _rowid_range(database: Queryable, table: str) -> list[Any]:
-    queries = (f"SELECT {end}(_rowid_) FROM {_quoted(table)}" for end in ("min", "max"))
+    queries = (f"SELECT {end}(_rowid_) FROM {quoted(table)}" for end in ("min", "max"))
     return [database.execute(query).fetchone()[0] for query in queries]
 
 
@@ -301,7 +341,7 @@ def _describe(database: Queryable, file: str, table: str) -> Sample:
 
 def _columns(database: Queryable, table: str) -> list[tuple[str, int]]:
     """Return each column's name and its position in the primary key, or 0."""
-    return [(row[1], row[5]) for row in database.execute(f"PRAGMA table_info({_quoted(table)})")]
+    return [(row[1], row[5]) for row in database.execute(f"PRAGMA table_info({quoted(table)})")]
 
 
 def _is_indexed(database: Queryable, table: str, column: str) -> bool:
@@ -313,7 +353,7 @@ def _is_indexed(database: Queryable, table: str, column: str) -> bool:
 def _keys(database: Queryable, sample: Sample) -> tuple[list[tuple[Any, ...]], bool]:
     """Return the keys of the rows to sample, and whether they are in order from the newest to the oldest."""
     run = database.execute
-    table = _quoted(sample.table)
+    table = quoted(sample.table)
     key = [_column(name) for name in sample.key]
     select = f"SELECT {', '.join(key)} FROM {table} AS t"
     try:
@@ -347,6 +387,47 @@ def _read(database: Queryable, sample: Sample, key: Sequence[Any]) -> _Game | No
 
 
 # --- comparing ------------------------------------------------------------------------------------
+
+
+def _has_content(sample: Sample, game: _Game) -> bool:
+    return game.last_move is not None if sample.link else bool(game.long_values)
+
+
+def _is_emptied(database: Queryable, sample: Sample, game: _Game) -> bool:
+    if sample.link:
+        return not _moves(database, sample, game.key[0], 2**63 - 1)
+    row = _row(database, sample, game.key)
+    return row is not None and not any(row[column] for column in game.long_values)
+
+
+def _lost_rows(database: Queryable, table: Sample, continuity: Continuity) -> list[bool]:
+    """Return for each sampled row whether it is gone, or has another payload."""
+    try:
+        found = [_is_same(database, table, row, "") for row in _reduced(table, _payload(table))]
+    except (sqlite3.Error, UnicodeError):
+        return [True] * len(table.games or ())
+    if continuity is not Continuity.INTERRUPTED and False not in found[_NEWEST:]:
+        return [same is None for same in found]  # The newest rows may still be written.
+    return [not same for same in found]
+
+
+def _deleted_from(
+    before: Sample, after: Sample, is_lost: list[bool], sequence: int, *, only_window: bool
+) -> Deletion:
+    """Count one table's deleted rows. Rowids show when a window has moved beyond what holders keep."""
+    lost = before.rows * sum(is_lost) // len(is_lost) if any(is_lost) else 0
+    if before.rowids is None or after.rowids is None or after.rowids < before.rowids:
+        return Deletion(lost, sequence) if lost and not only_window else NO_DELETION  # Rowids may be reused.
+    first, last = before.rowids
+    oldest_deleted = min(after.rowids[0] - first, _MAX_ROWS)
+    after.kept_up_to = before.kept_up_to
+    is_window = oldest_deleted > 0 and is_lost == sorted(is_lost)
+    if not lost or (only_window and not is_window):
+        return NO_DELETION
+    if is_window and before.kept_up_to is not None and after.rowids[0] <= before.kept_up_to + 1:
+        return Deletion(oldest_deleted, 0)  # The record keeps the sequence that it has.
+    after.kept_up_to = last
+    return Deletion(oldest_deleted if is_window else lost, sequence)
 
 
 def _has_rows(database: Queryable, file: str, earlier: Sample) -> bool:
@@ -428,7 +509,7 @@ def _is_same(database: Queryable, sample: Sample, game: _Game, file: str) -> boo
 def _row(database: Queryable, sample: Sample, key: Sequence[Any]) -> tuple[Any, ...] | None:
     values = ", ".join(map(_tail, sample.columns))
     where = " AND ".join(f"{_column(name)} = ?" for name in sample.key)
-    query = f"SELECT {values} FROM {_quoted(sample.table)} AS t WHERE {where} LIMIT 1"
+    query = f"SELECT {values} FROM {quoted(sample.table)} AS t WHERE {where} LIMIT 1"
     rows: list[tuple[Any, ...]] = database.execute(query, key).fetchall()
     return rows[0] if rows else None
 
@@ -442,11 +523,7 @@ def _moves(database: Queryable, sample: Sample, game: Any, last: int) -> list[tu
 
 def _column(name: str) -> str:
     # Qualified, because SQLite reads an unknown name in double quotes as a string.
-    return f"t.{_quoted(name)}"
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+    return f"t.{quoted(name)}"
 
 
 def _tail(column: str) -> str:
