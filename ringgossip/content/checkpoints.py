@@ -29,6 +29,7 @@ _FSDP_PART: Final = re.compile(r"(pytorch_model_fsdp|optimizer)_\d+")  # in one 
 _LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
 _RANK: Final = re.compile(r"rank[-_=]?\d+", re.IGNORECASE)
+_RANK_OF_JOB: Final = re.compile(rf"{_RANK.pattern}|__\d+_\d+\.distcp$", re.IGNORECASE)
 _STAGING: Final = re.compile(r"(?<=\d)[-_]te?mp(?=/)|(?<![^/])te?mp[-_](?=[^/]*\d/)")
 _FIRST_WORD: Final = re.compile(r"[^\W\d_]*")
 _EXTENSION: Final = re.compile(r"\.[a-z][a-z\d]*$|/$")
@@ -78,6 +79,16 @@ def step_of(name: str) -> str:
         outermost = checkpoint_in(folders[0].removesuffix("/"), name)
         return outermost if _STEP.search(outermost) else checkpoint_in(folders[-1].removesuffix("/"), name)
     return _SHARD_NUMBER.sub("*", name)
+
+
+def names_a_rank(name: str) -> bool:
+    """Return whether a path has the number of a rank, like `model-rank-1.pth` and `__1_0.distcp`."""
+    return _RANK_OF_JOB.search(name) is not None
+
+
+def step_of_job(name: str) -> str:
+    """Like `step_of`, but the same for all ranks, even if each has a folder of its own."""
+    return step_of(_RANK_OF_JOB.sub("rank", name)).removesuffix("/")
 
 
 def final_name(name: str) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final
 
+from ringgossip.content.checkpoints import names_a_rank
 from ringgossip.content.order import template
 from ringgossip.content.record import Record
 
@@ -20,6 +21,7 @@ _HASH_BYTES: Final = 2
 _MAX_PARTS: Final = 48
 BULK: Final = 0.9  # of a checkpoint's bytes. The rest are results and notes, which come and go.
 _MAX_RANKS: Final = 16  # Those of one machine; more would crowd the other parts out of a record.
+_HAS_RANKS: Final = bytes(_HASH_BYTES)  # a further part, which sorts first
 _NOTE: Final = re.compile(
     r"(?<![a-z])(eval|result|metric|score|prediction).*\.(jsonl?|txt|ya?ml|csv)$|\.(log|md|png|jpg|gif|mp4)$"
 )
@@ -38,7 +40,14 @@ def parts_of(has_data: Mapping[str, bool]) -> bytes:
         ranks = min(files, _MAX_RANKS) if "rank" in part else 1
         parts |= {part + "\0" * rank for rank in range(1, ranks + 1)}
     hashes = {blake2b(part.encode(), digest_size=_HASH_BYTES).digest() for part in parts}
+    if any(map(names_a_rank, needed)):
+        hashes.add(_HAS_RANKS)
     return b"".join(sorted(hashes)[:_MAX_PARTS])
+
+
+def has_ranks(parts: bytes) -> bool:
+    """Return whether a checkpoint has files of single ranks, so that other machines may have the rest."""
+    return parts.startswith(_HAS_RANKS)
 
 
 def lacks_parts(parts: bytes, of: bytes) -> bool:

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
+from posixpath import basename, dirname
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
@@ -101,10 +102,8 @@ class FoundFolders:
             return self._read(f"{link}/", real, changed=0)
         return None
 
-    def _spans_machines(self, name: str, top: Path, files: Collection[str]) -> bool:
-        if FIRST_SHARD not in files or last_file(name) is not None:
-            return False
-        return self._is_in_pieces(name, top) or may_span_machines(top, files)
+    def _has_delivered_shards(self, name: str, top: Path, files: Collection[str]) -> bool:
+        return any(path.endswith(".distcp") for path in files) and self._is_in_pieces(name, top)
 
     def _read(self, name: str, top: Path, changed: int) -> Folder | None:
         """Return a folder's state, or None if it contains no file."""
@@ -116,7 +115,10 @@ class FoundFolders:
             return self.found[name]  # unchanged, the common case: skip rebuilding the listing
         listing, signatures = list_folder(top, KINDS[self._share.kind].chunk_size)
         files = dict(zip((entry.path for entry in listing.entries if entry.is_file), signatures, strict=True))
-        spans_machines = self._spans_machines(name, top, files)
+        may_lack_shards = _may_lack_shards(top, files)
+        spans_machines = self._has_delivered_shards(name, top, files) or (
+            may_lack_shards and last_file(name) is None
+        )
         self._digests[name], modified = digest, max(file.mtime for file in signatures)
         # It was renamed into place if its ctime follows all writes and matches its parent's mtime.
         renamed = state.st_ctime_ns > max(state.st_mtime_ns, modified, *(file.ctime for file in signatures))
@@ -129,4 +131,13 @@ class FoundFolders:
             last in files and files[last].mtime == modified and not shrinks
         )
         signature = combine_signatures(top, listing, signatures)
-        return Folder(signature, files, modified, is_marked, name, spans_machines)
+        return Folder(signature, files, modified, is_marked, name, spans_machines, may_lack_shards)
+
+
+def _may_lack_shards(top: Path, files: Collection[str]) -> bool:
+    """Return whether a distributed checkpoint in a folder, at any depth, may span machines. Blocks."""
+    folders = (dirname(path) for path in files if basename(path) == FIRST_SHARD)
+    return any(
+        may_span_machines(top / folder, {basename(path) for path in files if dirname(path) == folder})
+        for folder in folders
+    )

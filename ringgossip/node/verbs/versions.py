@@ -34,6 +34,7 @@ from ringgossip.protocol.requests.answers import (
     VersionsRequest,
     WaitRequest,
 )
+from ringgossip.protocol.sharing.ranks import JobSaves
 from ringgossip.results import Artifact, Version
 
 _MEETING_SECONDS = 10.0
@@ -168,9 +169,13 @@ class VersionVerbs:
                 "this node has reached no member since its start, so others may have newer files; "
                 "after a restore, see `ringgossip help recovery` before you resume"
             )
-        links = own.copies_of_links({found.path: found.record for found in there})
+        notes = own.copies_of_links({found.path: found.record for found in there})
+        jobs = JobSaves(self._query.listed(kind) if kind == "models" else ())
+        notes |= {
+            found.path: f"{found.path} {why}" for found in there if (why := jobs.why_partial(found.record))
+        }
         return [
-            self._delivered(found, _thinner_warning(found, there) or links.get(found.path) or unread)
+            self._delivered(found, _thinner_warning(found, there) or notes.get(found.path) or unread)
             for found in there
         ]
 

@@ -26,6 +26,7 @@ class Folder(NamedTuple):
     is_marked: bool  # its writer has shown that it is final
     name: str  # for a symlink, that of its target
     spans_machines: bool = False  # Other ranks have saved their shards elsewhere.
+    may_lack_shards: bool = False  # The same, unless it is still being copied.
 
 
 def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:
@@ -43,7 +44,11 @@ def is_misjudged(name: str, folder: Folder, settling: Settling) -> bool:
     """Return whether a folder that a mirror took for a checkpoint can only be published file by file."""
     if folder.spans_machines:
         return True
-    if FIRST_SHARD in folder.files and name in settling.seen and settling.seen[name].waited:
+    seen = settling.seen.get(name)
+    is_at_rest = seen is not None and seen.last_found >= seen.since + settling.share.settle_seconds
+    if folder.may_lack_shards and is_at_rest and name in settling.refused:
+        return True
+    if FIRST_SHARD in folder.files and seen is not None and seen.waited:
         return True  # Some of its files were published before the first shard appeared.
     newest = (path for path, file in folder.files.items() if file.mtime == folder.modified)
     return settling.never_settles(name) and all(is_log(basename(path)) for path in newest)  # It is a run.

@@ -40,6 +40,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.sharing.ranks import JobSaves
 from ringgossip.protocol.sharing.rotations import Line, Rotations, is_equivalent
 from ringgossip.protocol.sharing.settling import Seen, Settling
 from ringgossip.protocol.sharing.succession import (
@@ -256,7 +257,10 @@ class Mirror:
         verdicts = as_whole_steps(
             self._by_behaviour(settling, saves, judge(saves, unfinished, settling.seen))
         )
-        self.last_good = _before_interrupted_saves(settling, verdicts)
+        jobs = JobSaves(self._query.listed("models") if verdicts and self._share.mirrors_models else ())
+        verdicts = [self._with_other_machines(verdict, jobs, now) for verdict in verdicts]
+        ours = _before_interrupted_saves(settling, verdicts)
+        self.last_good = list(dict.fromkeys(file for own in ours for file in (own, *jobs.files_of(own))))
         idle = []
         for verdict in verdicts:
             self._note_use(verdict, arriving, now)
@@ -271,6 +275,24 @@ class Mirror:
         releases = self._releasable(settling, [*rotated, *self._ending] if is_short else idle)
         self._ending |= dict.fromkeys(record for record in rotated if record in ends)
         return Decisions(list(ends.items())[:_BATCH], releases)
+
+    def _with_other_machines(self, verdict: Verdict, jobs: JobSaves, now: float) -> Verdict:
+        """Keep our share of a step until the shares of the job's other machines are replaced too."""
+
+        def is_copied(record: Record) -> bool:
+            return self._query.is_safe(record, Purpose.ROTATION)
+
+        def may_be_copied(record: Record) -> bool:
+            return is_copied(record) or self._query.is_living(record.origin, now)
+
+        if verdict.standing > Standing.SUCCESSOR_UNSENT or verdict.series or verdict.saves[0].was_rotated:
+            return verdict  # It stays anyway, or its name has no order.
+        if all(jobs.is_replaced(record, is_copied) for record in verdict.records):
+            return verdict
+        is_coming = all(jobs.is_replaced(record, may_be_copied) for record in verdict.records)
+        return verdict._replace(
+            standing=Standing.SUCCESSOR_UNSENT if is_coming else Standing.SUCCESSOR_THINNER
+        )
 
     def _by_behaviour(
         self, settling: Settling, saves: list[Save], verdicts: Iterable[Verdict]
