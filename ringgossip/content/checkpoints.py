@@ -14,6 +14,7 @@ _LAST_FILES: Final = {
     re.compile(r"checkpoint_(?!20[2-9]\d-?[01]\d-?[0-3]\d(?<!00)$)\d[\d_.-]*"): "",  # Ray; a day names a run
     re.compile(rf"best([-_](model|val|eval|{_METRIC}))*[-_=]+\d+\.\d+"): "",  # named after its score
     re.compile(rf"((model|checkpoint|val|eval)[-_])+{_METRIC}[-_=]+\d+\.\d+"): "",
+    re.compile(r"\D*\d+\.\d+\.ckpt"): "",  # Lightning's sharded strategies, with only a score
 }
 # Orbax uses bare numbers, which also name the folders of seeds and jobs. Only this file tells them apart.
 ORBAX_FILE: Final = "_CHECKPOINT_METADATA"
@@ -131,8 +132,8 @@ def is_log(file: str) -> bool:
 
 
 def is_step_folder(title: str) -> bool:
-    """Return whether a folder is named like `step_500` or `000500`. A bare `500` may be a seed or a job."""
-    return _ONE_STEP.fullmatch(title) is not None or re.fullmatch(r"0\d{4,}", title) is not None
+    """Return whether a folder is named like `step_500`, `000500` or `x.ckpt`. A bare `500` may be a seed."""
+    return _ONE_STEP.fullmatch(title) is not None or re.fullmatch(r"0\d{4,}|.+\.ckpt", title) is not None
 
 
 def is_of_one_rank(path: str) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from posixpath import basename, dirname, join
 from typing import Final
 
+from ringgossip.content.checkpoints import names_a_rank
 from ringgossip.content.record import Record
 
 _OPTIMIZER: Final = re.compile(r"(?<![a-z])(optim(i[sz]ers?)?(?![a-z])|opt[-_]?state|opt\.)", re.IGNORECASE)
@@ -23,7 +24,7 @@ _MAX_BYTES: Final = 400  # A record has 1,000.
 def optimizer_stem(name: str) -> str | None:
     """Return how the files of an optimizer's save begin: `hex` for `hex_optimizer.pt`; else None."""
     file = basename(name)
-    if file.endswith(".distcp"):
+    if file.endswith(".distcp") or names_a_rank(file):
         return ""  # Any shard of a distributed checkpoint may hold that state.
     found = _OPTIMIZER.search(file)
     return None if found is None else file[: found.start()].rstrip("-_.")

@@ -1,12 +1,13 @@
-"""One job saves on two machines, on real peers in virtual time."""
+"""Jobs with several ranks, on one machine or two, on real peers in virtual time."""
 
 import shutil
 
 import pytest
 import trio
 
-from tests.node.test_accidents import MIRROR
-from tests.node.test_layouts import METADATA, SHARDS
+from tests.node.test_accidents import MIRROR, files, full
+from tests.node.test_layouts import METADATA, SHARDS, sizes
+from tests.node.test_mirror import Run, on_peers
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.test_delivering import MODELS, Start, on, rest, tree
@@ -57,11 +58,13 @@ def test_step_stays_whole_until_all_machines_have_sent_the_next(tmp_path, layout
 
 @on(a=MIRROR, b=MIRROR, c={"deliver": [MODELS]})
 async def test_wait_brings_back_the_files_of_all_machines(start: Start, a, b, c) -> None:
-    await rotate("step-{}/rank{}", 1, a, b)
-    await b.stop()
-    await rotate("step-{}/rank{}", 2, a)
+    for step, machines in ((1, (a, b)), (2, (a,))):
+        write(a, f"step-{step}/.metadata", METADATA)
+        await trio.sleep(1)  # The clock of another machine may be ahead.
+        await rotate("step-{}/__{}_0.distcp", step, *machines)
+        await rest()
     await a.peer.wait_for_all("models")
-    assert tree(a) == ["models/step-1/rank0", "models/step-1/rank1", "models/step-2/rank0"]
+    assert tree(a)[:3] == [f"models/step-1/{file}" for file in (".metadata", *SHARDS)]
 
 
 @on(a={"share": MIRROR["share"]}, b={"share": MIRROR["share"]}, c={"deliver": [MODELS]})
@@ -91,3 +94,26 @@ async def test_wait_warns_of_a_shard_that_missed_a_save(start: Start, a, b) -> N
     write(a, "last/rank0", b"the next step")
     await rest()
     assert "rank1 is older" in await warnings(a)
+
+
+@pytest.mark.parametrize("layout", ["ckpt_rank{}", "last/zero_pp_rank_{}_optim_states"])
+def test_killed_rank_holds_back_the_others(tmp_path, layout):
+    @on_peers()
+    async def story(run: Run) -> None:
+        await run.save(layout.format(0), layout.format(1), size=100)
+        await run.save(layout.format(0), size=200, rest=1)
+        write(run.a, layout.format(1), bytes(200))
+        await rest()
+        assert sizes(run, layout.format("?")) == [100, 100]
+        await run.save(layout.format(0), layout.format(1), size=300)
+        assert sizes(run, layout.format("?")) == [300, 300]
+
+    story(tmp_path)
+
+
+@on_peers()
+async def test_sharded_lightning_checkpoints_rotate_and_are_linked(run: Run) -> None:
+    await run.save(*full("loss=0.9.ckpt"), *full("epoch=1.ckpt"))
+    (run.folder / "last.ckpt").symlink_to("epoch=1.ckpt")
+    await run.save(*full("loss=0.8.ckpt"), delete="loss=0.9.ckpt")
+    assert files(run) == {*full("loss=0.8.ckpt"), *full("epoch=1.ckpt"), *full("last.ckpt")}

@@ -15,6 +15,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
+from ringgossip.content.checkpoints import names_a_rank
 from ringgossip.content.joint_saves import optimizer_stem
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.pointers import Target
@@ -44,6 +45,11 @@ def is_pointer_name(name: str) -> bool:
 
 def _folder_of(name: str) -> str:
     return name.rpartition("/")[0]
+
+
+def _may_be_a_part(name: str) -> bool:
+    """At the top of a mirror, only the files of ranks are known to belong together."""
+    return bool(_folder_of(name)) or names_a_rank(name)
 
 
 class References:
@@ -105,7 +111,7 @@ class References:
 
     def _stumps_by_folder(self, found: Mapping[str, Signature]) -> dict[str, str]:
         """Return the latest refused file of each subfolder, of those that were whole in an earlier save."""
-        refused = (name for name in self._settling.refused if name in found and _folder_of(name))
+        refused = (name for name in self._settling.refused if name in found and _may_be_a_part(name))
         # A reference waits for other files, so those must not wait for it.
         plain = (
             name
@@ -119,6 +125,8 @@ class References:
         before = self._records.counting(name)
         whole = self._records.counting(stump)
         if before is None or whole is None or name in self._settling.refused:
+            return False
+        if not _may_be_a_part(name):
             return False
         if optimizer_stem(stump) == "" and self._settling.is_untried(stump, found[stump]):
             return False  # It is saved again, and `joining.py` publishes both or neither.
@@ -138,8 +146,9 @@ class References:
 
     def _awaited_metadata(self, name: str, found: Mapping[str, Signature]) -> str:
         """Return the file that has yet to complete the new save of a single `.distcp` shard, if any."""
-        if not name.endswith(".distcp") or self._records.counting(name) is None:
-            return ""
+        before = self._records.counting(name) if name.endswith(".distcp") else None
+        if before is None or before.life.modified_ns == found[name].mtime:
+            return ""  # It is new, or was delivered.
         metadata = posixpath.join(_folder_of(name), METADATA)
         if not self._records.is_counting(metadata):
             return ""  # Another machine writes it.
