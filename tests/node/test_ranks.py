@@ -48,7 +48,8 @@ def test_step_stays_whole_until_all_machines_have_sent_the_next(tmp_path, layout
         await b.stop()
         await rotate(layout, 2, a, b)
         assert listed(c) == [layout.format(1, 0), layout.format(1, 1), layout.format(2, 0)]
-        assert "lacks the files of other machines" in await warnings(c)
+        delivered = await c.peer.wait_for_all("models")
+        assert [artifact.name for artifact in delivered if artifact.warning] == [layout.format(2, 0)]
         await start(b)
         await rest()
         assert listed(c) == [layout.format(2, 0), layout.format(2, 1)]
