@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
+from ringgossip.content.checkpoints import last_file
 from ringgossip.content.order import is_older
 from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
@@ -236,7 +237,17 @@ class Planner:
             return False
         if any(limit.kind == record.kind for limit in self.query.rule_settings().keep):
             return False  # The replica may be evicted.
-        return record.is_folder and IS_SYMLINK in record.metadata
+        return record.is_folder and (IS_SYMLINK in record.metadata or self._is_unmarked_link(record))
+
+    def _is_unmarked_link(self, record: Record) -> bool:
+        """Return whether a folder from 0.5.0, which marks no links, is a second name of a checkpoint."""
+        if record.life.parts or record.life.undoable or last_file(record.name) is not None:
+            return False
+        twins = (other for other in self.query.listed(record.kind) if other.root == record.root)
+        return any(
+            twin.life.modified_ns == record.life.modified_ns and last_file(twin.name) is not None
+            for twin in twins
+        )
 
     def _in_step_with_partners(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
         joint = self._joint.choose(slot, chosen, now)

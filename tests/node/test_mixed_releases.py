@@ -5,7 +5,7 @@ import trio
 
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import INDEX, SHARDS, save_with_checksum, write
-from tests.search.test_delivering import MODELS, Start, everything, on, rest
+from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
 
 pytestmark = pytest.mark.linux
 MIRROR = {"share": [MODELS | {"mirror": True}]}
@@ -55,3 +55,13 @@ async def test_bundle_of_checksums_fits_no_model_by_the_rule_of_0_5(run: Run) ->
     await trio.sleep(REST)
     listed = {artifact.name: artifact for artifact in run.b.peer.artifacts()}
     assert listed["best.sidecars"].metadata["sidecars_of"] != listed["best"].root[:24]
+
+
+@on(a={}, b=MIRROR | {"deliver": [MODELS]})
+async def test_next_trainer_gets_an_unmarked_link_as_a_link(start: Start, a, b) -> None:
+    await save(a, "checkpoint-1/weights", "best/weights")
+    for name, source in (("checkpoint-1", "checkpoint-1"), ("last", "checkpoint-1"), ("best", "best")):
+        await a.peer.publish("models", a.work / source, name=name)
+    await rest()
+    links = {folder.name: folder.is_symlink() for folder in b.work.glob("models/[a-z]*")}
+    assert links == {"checkpoint-1": False, "last": True, "best": False}
