@@ -182,7 +182,8 @@ class Delivery:
             return Found(users, is_superseded=True)
         if order.published is not None and order.supersedes:
             published = Content.of(order.published)
-            if self._ownership.has(self._path, users, published) and not self._is_of_another_rank():
+            has_published = self._ownership.has(self._path, users, published) or self._links_to(published)
+            if has_published and not self._is_of_another_rank():
                 return Found(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new)
         return Found(users)
@@ -206,12 +207,21 @@ class Delivery:
         """Return whether a labelled delivery is ahead of us, because the data folder has gone back."""
         return is_older(self._before, label) and is_older(self._record, label)
 
+    def _links_to(self, content: Content) -> bool:
+        """Return whether the path is a symlink to this content, and a trainer could move its replacement."""
+        if self._record.is_folder and not self._order.link:
+            return False  # `ln -sfn` cannot replace a folder.
+        return self._ownership.has_behind_link(self._path, content)
+
     def _is_of_another_rank(self) -> bool:
         """Return whether the user's folder complements this version, by a rank's file that it lacks."""
         folder = self._folder / self._path
-        if self._listing is None or not folder.is_dir():
+        if not self._record.is_folder or not folder.is_dir():
             return False
-        arriving = {entry.path for entry in self._listing.entries}
+        if self._listing is None:  # It arrives as a link.
+            arriving = {entry.path for entry, _ in scan(self._order.source.path.resolve())}
+        else:
+            arriving = {entry.path for entry in self._listing.entries}
         return any(is_of_one_rank(entry.path) for entry, _ in scan(folder) if entry.path not in arriving)
 
     def _is_left_by_reader(self, users: Signature) -> bool:

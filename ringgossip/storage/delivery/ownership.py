@@ -4,7 +4,7 @@ A path is *ours* if the ledger lists it and it still has a content that the ledg
 overwritten or deleted. A folder is ours file by file.
 
 Names come from other nodes. Admission keeps `..` and absolute paths out of them, and no symlink below the
-folder is followed.
+folder is written through.
 """
 
 import os
@@ -110,6 +110,12 @@ class Ownership:
         if key not in verdicts:
             put_newest(verdicts, key, has_content(self._folder / path, content), _MAX_VERDICTS)
         return verdicts[key]
+
+    def has_behind_link(self, path: str, content: Content) -> bool:
+        """Return whether `path` is a symlink to this content. Only the link itself may be replaced."""
+        target = os.path.realpath(self._folder / path)
+        signature = signature_at(Path(target)) if (self._folder / path).is_symlink() else None
+        return signature is not None and self.has(target, signature, content)
 
     def is_unlabelled_delivery(self, path: str, content: Content, modified_ns: int, order: Order) -> bool:
         """Return whether a lost ledger had this version at `path`: a delivery has its source's mtime."""
