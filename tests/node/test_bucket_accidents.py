@@ -13,6 +13,7 @@ from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.index import Index
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import TimedOut
+from ringgossip.protocol.bucket.access import Access
 from tests.node.test_accidents import MIRROR, problems
 from tests.search.machine import Machine
 from tests.search.test_delivering import Start, everything, on, rest, save
@@ -241,3 +242,22 @@ async def test_restored_node_is_shown_its_own_games(start: Start, a) -> None:
     assert "never delivered" in games.warning and Path(games.path).read_text() == "{}\n"
     shutil.copy(games.path, a.work / "games")
     assert await a.peer.wait_for_all("games") == []
+
+
+@on(a=MIRROR)
+async def test_shards_that_make_no_stored_save_are_reported(start: Start, a) -> None:
+    put = FolderBackend.put
+
+    def put_all_but_one_shard(backend: FolderBackend, key: str, *content) -> None:
+        if key.endswith(SHARDS[1]):
+            raise Refused("it takes too long")
+        put(backend, key, *content)
+
+    await add_bucket(start, a)
+    with patch.object(Access, "fault", autospec=True, side_effect=Access.fault) as fault:
+        with patch.object(FolderBackend, "put", put_all_but_one_shard):
+            for step in (1, 2, 3):
+                await rotate(a, SHARDS, step)
+        assert sum("no recent whole save" in call.args[2] for call in fault.call_args_list) == 1
+    await trio.sleep(620)
+    assert "bucket_failing" not in problems(a)

@@ -70,7 +70,7 @@ class PruneQueue:
         if self._is_enabled and not record.withdrawn:
             put_newest(self._stored, record.key.hash, record, _MAX_STORED)
         earlier = self._saves.pop(record.key.hash, [])
-        if self._is_enabled and not record.withdrawn and (record.life.partners or index_of(record.name)):
+        if not record.withdrawn and (record.life.partners or index_of(record.name)):
             put_newest(self._saves, record.key.hash, [record, *earlier][:_MAX_SAVES], _MAX_STORED)
 
     def base_added(self, record: Record) -> None:
@@ -154,6 +154,12 @@ class PruneQueue:
             return None if whole is None else Prune(stored, expired=False, keep_from=whole.sequence)
         self._postpone(key_hash)
         return None
+
+    def uploads_since_whole_save(self, stored: Record) -> int:
+        """Return how many versions of a file we have uploaded after the last save that is stored whole."""
+        whole = self._in_last_whole_save(stored)
+        uploads = self._saves.get(stored.key.hash, ())
+        return sum(whole is None or upload.sequence > whole.sequence for upload in uploads)
 
     def _in_last_whole_save(self, stored: Record) -> Record | None:
         """Return a file's version in the last save that the bucket is known to have whole."""

@@ -19,6 +19,7 @@ from ringgossip._base.backoff import Backoff
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.archive import Summary
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.shards import index_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.bucket.access import Access
@@ -42,6 +43,7 @@ from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
 TAKEOVER: Final = 900.0
 _RECHECK: Final = Backoff(15.0, 600.0)
 _MAX_DELAY: Final = 60.0  # seconds beyond `interval_seconds` until the bucket counts as behind
+_TORN_SAVES: Final = 3  # uploads of one shard that complete no save, until that is reported
 _BASES_AT_ONCE: Final = 2
 _BASE_RETRY: Final = 600.0
 _BATCH: Final = 200
@@ -223,6 +225,7 @@ class Uploads:
         if result.is_base:
             self.to_prune.base_added(record)
         out = self._discovery.uploaded(record, now)
+        out += self._report_torn_saves(record, now)
         if result.kept is not None:
             out += self._discovery.uploaded_earlier(result.kept)
         if result.problem:
@@ -231,6 +234,22 @@ class Uploads:
         if result.needs_base and self._may_rebase(record.key.hash, now):
             out += self._run(Rebase(record), now)
         return out
+
+    def _report_torn_saves(self, record: Record, now: float) -> Out:
+        """Report a model whose shards each go up in time, but never those of one save."""
+        index = index_of(record.name)
+        if index is None or len(self._holders.writers()) > 1:  # We know only our own uploads.
+            return []
+        torn = self.to_prune.uploads_since_whole_save(record)
+        if not torn:
+            self._access.fixed(index.encode())
+        if torn < _TORN_SAVES or record.name == index:
+            return []
+        line = (
+            f"it has no recent whole save of {index}, whose shards change before all are uploaded: "
+            "save less often, or into a new folder `checkpoint-N` each time"
+        )
+        return self._access.fault(index.encode(), line, now)
 
     def _may_rebase(self, key_hash: bytes, now: float) -> bool:
         """Return whether to begin a new base now. If not, the next patch asks again."""
