@@ -7,6 +7,7 @@ import pytest
 from ringgossip.config import ShareFolder
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import scan_folder
+from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.unmatched import by_folder
 
 FINISHED = ["a.pth", "a_opt.pth", "old/b.pth", "run/old/c.pth", "run/department.pth"]
@@ -57,3 +58,8 @@ def test_excluded_files_cause_no_warning_about_match(folder: Path) -> None:
     [unshared] = by_folder([ShareFolder(kind="models", folder=folder, match="a.pth", exclude=("run", "old"))])
     unshared.scan()
     assert "1 file fits no `match:` of `share:`, for example a_opt.pth" in unshared.scan()
+
+
+def test_partial_file_of_rsync_is_not_shared() -> None:
+    names = ["run/.big.pth.9NfEJe", "big.pth.sha256", ".metadata", ".games.sqlite"]
+    assert list(filter(Selection("*").ignores, names)) == names[:1]

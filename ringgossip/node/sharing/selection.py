@@ -21,6 +21,7 @@ TEMPORARY: Final = {
     "*.tmp": ".tmp",
     "*.tmp.*": ".tmp",
     SAFETENSORS_TEMPORARY: ".tmp",
+    f".?*.?*.{'[0-9A-Za-z]' * 6}": "??????",  # rsync, as in `.model.pth.9NfEJe`
     "*.part": ".part",
     "*.partial": ".part",
     "*.writing": ".writing",  # the marker beside a database that is being written
