@@ -55,6 +55,7 @@ class Publication:
     lifetime: int = 0  # Seconds until the version expires. The default, 0, defers to `retention:`.
     # True if the file was already in its shared folder at startup, so it may be outdated.
     preexisting: bool = False
+    is_undated: bool = False  # see `Draft.is_undated`
     restores: bool = False  # bring back the expired version of this file, pinned
     offloaded: bool = False  # see `Life.offloaded`
     is_temporary: bool = False  # The store takes `source` over: see `Publishing.take_over`.
@@ -307,7 +308,7 @@ class Publisher:
         draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
         draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
         draft = replace(draft, scanned=what.inside is not None and not what.revive, deletion=one.deletion)
-        return self._engine.core.publish(draft, now)
+        return self._engine.core.publish(replace(draft, is_undated=what.is_undated), now)
 
     async def _ask(
         self, questions: Sequence[tuple[_Question, Prepared | None]], deadline: float

@@ -837,6 +837,7 @@ class Draft:
     files: tuple[tuple[int, int], ...] = ()  # (mtime in nanoseconds, size) of each file of a folder
     scanned: bool = False  # A scan of a shared folder found it, so no caller waits for it.
     deletion: Deletion = NO_DELETION
+    is_undated: bool = False  # It may be an old copy with a new file time, so it must displace nothing.
 
 
 @frozen

@@ -1,5 +1,6 @@
 """Trainers take over from each other, and volumes go back to snapshots. Real peers in virtual time."""
 
+import hashlib
 import os
 import shutil
 from pathlib import Path
@@ -8,6 +9,8 @@ import pytest
 import trio
 
 from ringgossip.errors import TimedOut
+from ringgossip.node.sharing import names
+from ringgossip.node.sharing.undated import undated
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
@@ -177,3 +180,72 @@ async def test_restarted_trainer_without_seeds_waits_for_the_others(start: Start
     a.settings["seeds"] = []
     await start(a)
     assert await everything(a) == ["last"]
+
+
+@on(a=MIRROR, b=PLAYER)
+async def test_drain_names_a_leftover_that_was_never_published(start: Start, a, b) -> None:
+    await train(a, "published")
+    await a.stop(cleanly=True)
+    last(a).write_text("trained elsewhere")
+    os.utime(last(a), (1, 1))
+    for _ in range(2):
+        await start(a)
+        assert (await a.peer.drain(30)).unpublished == (str(last(a)),)
+        await a.stop(cleanly=True)
+    await start(a)
+    await rest()
+    await a.peer.publish("models", last(a))
+    assert not (await a.peer.drain(30)).unpublished
+
+
+@on(a=MIRROR, b=PLAYER)
+async def test_restored_checksum_is_not_sent_with_the_newest_model(start: Start, a, b) -> None:
+    async def train_with_checksum(text: str) -> str:
+        await train(a, text)
+        (a.work / "models/last.md5").write_text(digest := hashlib.md5(text.encode()).hexdigest())
+        virtual_time.touch(a.work / "models/last.md5")
+        await rest()
+        await a.stop(cleanly=True)
+        return digest
+
+    await train_with_checksum("old")
+    snapshot = a.disk.rename(a.disk.with_suffix(".snapshot"))  # Its files keep their signatures.
+    shutil.copytree(snapshot, a.disk)
+    await start(a)
+    newest = await train_with_checksum("newer")
+    shutil.rmtree(a.disk)
+    snapshot.rename(a.disk)
+    for _ in range(2):
+        await start(a)
+        await rest()
+        await a.stop(cleanly=True)
+    assert (b.work / "models/last.md5").read_text() == newest
+
+
+def test_only_files_from_before_the_first_peer_are_undated(tmp_path):
+    require_attributes(tmp_path)
+    for name in "copied", "with its time":
+        (tmp_path / name).touch()
+    os.utime(tmp_path / "with its time", (1, 1))
+    assert undated(tmp_path, ["copied", "with its time"]) == {"copied"}
+    trio.run(virtual_time.next_tick)
+    (tmp_path / "saved").touch()
+    assert undated(tmp_path, ["copied", "saved"]) == {"copied"}
+
+
+def test_undated_model_counts_only_once_it_is_touched(tmp_path, monkeypatch):
+    @on(a=MIRROR | PLAYER, b=MIRROR | PLAYER)
+    async def story(start: Start, a, b) -> None:
+        await b.stop()
+        await train(a, "newest")
+        await train(b, "copied")
+        await start(b)
+        await rest()
+        assert last(a).read_text() == "newest"
+        assert "may be an old copy" in str(b.peer.status()["problems"])
+        virtual_time.touch(last(b))
+        await rest()
+        assert (await a.peer.wait_for("models", "last")).origin == "b"
+
+    monkeypatch.setattr(names, "undated", lambda folder, found: set(found))  # No ctime is virtual.
+    story(tmp_path)

@@ -138,6 +138,7 @@ class Attempts:
             or bool(self.references and self.references.ends_rollback(name)),
             inside=share.folder,
             preexisting=seen.preexisting,
+            is_undated=seen.preexisting and self.records is not None and name in self.records.undated,
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if reference or is_folder else None,
             size=signature.size if is_folder else None,

@@ -14,6 +14,7 @@ from ringgossip._base import disks
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
+from ringgossip.config.loading import has_folder
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.net.thread_pools import Workers
@@ -21,6 +22,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.node.sharing.undated import undated
 from ringgossip.problems import Problem
 from ringgossip.protocol.sharing.folders import is_one_version
 from ringgossip.protocol.sharing.records import ShareRecords
@@ -55,7 +57,7 @@ class SharedNames:
     async def first_scan(
         self, settling: Settling, found: Mapping[str, Signature], now: float
     ) -> dict[str, Signature]:
-        """Note the files that exist at startup, and return those that need no publication.
+        """Note the files that exist at startup, and return those that are our newest versions.
 
         After a restart, 20,000 unchanged files are compared with the index in one query, and none
         is opened. A file that differs in any point is published like a new one.
@@ -76,9 +78,14 @@ class SharedNames:
                     name, source, settling.scanner.modified(name, signature), serves
                 ):
                     done[name] = signature
+        if share.mirrors_models and has_folder(self._engine.config.deliver, share.kind, folder):
+            self.records.undated = await index.call(partial(undated, folder, found.keys() - sources.keys()))
         self.records.first_scan(settling, found, sources, done, now)
         self.mirror.restore(_selected(share, (name for name in sources if name not in done)))
-        return done
+        records = filter(None, map(self.records.listed, done))
+        return {
+            record.name: done[record.name] for record in records if record.root == sources[record.name].root
+        }
 
     async def _end_lone_metadata(self, found: Mapping[str, Signature]) -> None:
         """Make way for the whole folders. If that takes too long, their files travel singly."""

@@ -254,6 +254,8 @@ class SharedFolder:
         if pending is None:
             return [self.share.folder]
         names = {*self.settling.unpublished(pending, began), *self.settling.refused, *unreadable}
+        if self._names is not None:
+            names.update(self._names.records.unpublished_leftovers())
         paths = [self.share.folder / name for name in names if not self._is_empty_marker(name)]
         return [*paths, *self.departures.stranded()]
 

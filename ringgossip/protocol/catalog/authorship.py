@@ -297,6 +297,13 @@ class Authorship:
             may = ", ".join(certificate.may or ())
             reason = f"{key.origin} may publish only {may}: {certificate.renewal}, with other rights (--may)"
             return PublishRefused(draft.ticket, reason)
+        rival = self._top(key.kind, key.name) if draft.is_undated and stamp != LEFTOVER_STAMP else None
+        if rival is not None and rival.origin != key.origin and rival.root != draft.root:
+            reason = (
+                f"it may be an old copy with a new file time, and would replace {rival.key.text}; "
+                "if it is newer, touch it (in a folder, its files)"
+            )
+            return PublishRefused(draft.ticket, reason)
         if not self._catalog.room_for(key):
             reason = f"{key.origin} has reached the maximum number of artifacts per node: {_FEWER_NAMES}"
             return PublishRefused(draft.ticket, reason)

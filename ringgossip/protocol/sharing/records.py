@@ -37,6 +37,7 @@ class ShareRecords:
 
     def __init__(self, share: ShareFolder, core: PeerCore) -> None:
         self.mirror = Mirror(share, core=core, listed=self.listed)
+        self.undated: set[str] = set()  # files from the first scan whose times say nothing about their age
         self._share = share
         self._core = core
         self._query = core.query
@@ -107,6 +108,15 @@ class ShareRecords:
     def instead_of_leftover(self, name: str) -> Target | None:
         """Return our version of a name whose file is a leftover; None for any other file."""
         return self.as_target(name) if name in self._leftovers else None
+
+    def unpublished_leftovers(self) -> Iterator[str]:
+        """Yield the leftovers that may exist only here. The user has rejected those that were rolled back."""
+        for name, (file, then) in self._leftovers.items():
+            record = self.listed(name)
+            if record is None or record.root != then.root or is_rollback(record):
+                continue
+            if record.stamp != LEFTOVER_STAMP:  # With that stamp, the record is of the leftover itself.
+                yield file
 
     def in_pieces(self) -> set[str]:
         """Return the folders that cannot become one version, because names inside them are listed."""
