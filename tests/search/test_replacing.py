@@ -249,3 +249,10 @@ def test_undated_model_counts_only_once_it_is_touched(tmp_path, monkeypatch):
 
     monkeypatch.setattr(names, "undated", lambda folder, found: set(found))  # No ctime is virtual.
     story(tmp_path)
+
+
+@on(a=MIRROR | PLAYER, b=PLAYER)
+async def test_wait_for_one_name_does_not_return_a_restored_file(start: Start, a, b) -> None:
+    await restore_volume(start, a, trainer=a)
+    with pytest.raises(TimedOut, match="move it away"):
+        await a.peer.wait_for("models", "last", delivered=True, timeout=30)

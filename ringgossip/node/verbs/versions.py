@@ -100,6 +100,7 @@ class VersionVerbs:
                 )
         folders = self._deliveries.getting(kind, name) if delivered else []
         deadline = trio.current_time() + request.timeout
+        standing = self._standing(kind, name)
         arrived = await WaitForArrival(self._engine, folders, request).run()
         if isinstance(arrived, Found):
             return self._delivered(arrived, "")
@@ -107,8 +108,16 @@ class VersionVerbs:
             wanted = arrived.record, version is not None, deadline
             found = [await wait_for_one(self._engine, folder, *wanted) for folder in folders]
             if self._query.is_ours(arrived.record):
+                await self._shares.started.wait()
                 saves = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
+                if kind == "models":
+                    await self._meet_members((deadline - trio.current_time()) / 2)
                 await saves.judged(deadline)
+                if version is None and standing != self._standing(kind, name):
+                    left = max(0.0, deadline - trio.current_time())
+                    return await self.wait_for(
+                        kind, name, origin=origin, newer_than=newer_than, timeout=left, delivered=True
+                    )
                 saves.require_whole(arrived.record, found[0].path)
             return self._delivered(found[0], self._warning(arrived))
         record, shared = arrived.record, self._query.shared_copy(arrived.record.key)
@@ -132,6 +141,12 @@ class VersionVerbs:
         # The store has just replaced this version by the next.
         left = max(0.0, deadline - trio.current_time())
         return await self.wait_for(kind, name, origin=origin, newer_than=record.sequence, timeout=left)
+
+    def _standing(self, kind: str, name: str) -> set[tuple[str, bool]]:
+        """Return whose model counts, and whether its file here has come back from a backup."""
+        names = (name, f"{name}/") if kind == "models" else ()
+        counting = filter(None, (self._query.latest(kind, spelling) for spelling in names))
+        return {(record.origin, self._query.is_overtaken(record.key)) for record in counting}
 
     async def _disposable(self, artifact: Artifact, extract: Record, file: Path) -> Artifact:
         """Hand out a copy of an extract: many readers write, and no source could repair it."""
