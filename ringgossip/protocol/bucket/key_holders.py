@@ -19,7 +19,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import JOINED, kinds_of
+from ringgossip.protocol.membership.node_metadata import BACKUPS, JOINED, kinds_of
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import rendezvous
 
@@ -60,6 +60,12 @@ def _access_of(abilities: frozenset[str]) -> _Access | None:
             marker = min((other for other in abilities if other.startswith("marker:")), default="")
             return _Access(found[1], found[2], kinds, JOINED in abilities, marker)
     return None
+
+
+def is_older_writer(abilities: frozenset[str], kind: str) -> bool:
+    """Return whether a member may upload a kind with a release before 0.6.0, which brought `BACKUPS`."""
+    access = None if BACKUPS in abilities else _access_of(abilities)
+    return access is not None and kind in access.kinds  # While its writes fail, its mode is `READS`.
 
 
 class KeyHolders:

@@ -9,6 +9,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.problems import Problem
+from ringgossip.protocol.bucket.key_holders import is_older_writer
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.newcomers import Contacts
 from ringgossip.protocol.catalog.pointing import Pointing
@@ -218,6 +219,11 @@ class Queries(MemberQueries):
         """Return whether this node has had company, but has heard no member or bucket since its start."""
         contacts = self.contacts()
         return not (contacts.has_compared or contacts.has_read_bucket or self._m.remembered.is_empty())
+
+    def awaits_older_writer(self, record: Record) -> bool:
+        """Return whether the bucket lacks a version, and a member of an older release may upload it."""
+        has_older = any(is_older_writer(member.facts.abilities, record.kind) for member in self.members())
+        return has_older and not self._m.placement.in_bucket(record)
 
     def join_failed(self) -> bool:
         """Return whether every seed and every remembered member was dialled in vain."""
