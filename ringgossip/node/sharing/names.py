@@ -57,7 +57,7 @@ class SharedNames:
     async def first_scan(
         self, settling: Settling, found: Mapping[str, Signature], now: float
     ) -> dict[str, Signature]:
-        """Note the files that exist at startup, and return those that are our newest versions.
+        """Note the files that exist at startup, and return those that need no publication.
 
         After a restart, 20,000 unchanged files are compared with the index in one query, and none
         is opened. A file that differs in any point is published like a new one.
@@ -82,10 +82,7 @@ class SharedNames:
             self.records.undated = await index.call(partial(undated, folder, found.keys() - sources.keys()))
         self.records.first_scan(settling, found, sources, done, now)
         self.mirror.restore(_selected(share, (name for name in sources if name not in done)))
-        records = filter(None, map(self.records.listed, done))
-        return {
-            record.name: done[record.name] for record in records if record.root == sources[record.name].root
-        }
+        return done
 
     async def _end_lone_metadata(self, found: Mapping[str, Signature]) -> None:
         """Make way for the whole folders. If that takes too long, their files travel singly."""

@@ -118,7 +118,8 @@ class Sidecars:
         """Like `published`, for the files that were published before this peer started."""
         for name, signature in files.items():
             record = self._query.record(ArtifactKey(self._share.kind, self._node, name))
-            if record is not None and not is_rollback(record):
+            # After a rollback or a restore, the file and its sidecars are of another version.
+            if record is not None and not (is_rollback(record) or self._query.is_overtaken(record.key)):
                 self.published(name, signature, record)
 
     async def flush(self) -> None:
