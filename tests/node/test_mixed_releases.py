@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from ringgossip.protocol.bucket import key_holders
+from tests.node import test_layouts as distributed
 from tests.node.test_bucket_accidents import add_bucket
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import INDEX, SHARDS, save_with_checksum, write
@@ -85,3 +86,17 @@ async def test_names_without_order_stay_until_an_old_writer_has_their_successor(
         obstacle.unlink()
         await trio.sleep(180)
         assert [artifact.name for artifact in b.peer.artifacts()] == ["net-delta"]
+
+
+@on(a=MIRROR, b={}, c={"deliver": [MODELS]})
+async def test_distributed_save_arrives_beside_an_earlier_trainers_metadata(start: Start, a, b, c) -> None:
+    await write(b.work, "metadata", b"earlier")
+    await b.peer.publish("models", b.work / "metadata", name="last/.metadata")
+    await rest()
+    (a.work / "models/last").mkdir()
+    for name in distributed.SHARDS:
+        await write(a.work / "models/last", name, b"weights" * 20)
+    await write(a.work / "models/last", ".metadata", distributed.METADATA)
+    await rest()
+    assert {file.name for file in c.work.glob("models/last/*.distcp")} == {*distributed.SHARDS}
+    assert (c.work / "models/last/.metadata").read_bytes() == distributed.METADATA

@@ -223,7 +223,11 @@ class SharedFolder:
         if self._names is None or self.share.folders is not None:
             return {}
         folders = self.scanner.folders
-        misjudged = (name for name in folders.found if is_misjudged(name, folders.found[name], self.settling))
+        misjudged = (
+            name
+            for name, folder in folders.found.items()
+            if is_misjudged(name, folder, self.settling) or self._names.records.has_single_metadata(name)
+        )
         names = [name for name in misjudged if self._names.records.counting(name) is None]
         for name in names:
             folders.split(name)

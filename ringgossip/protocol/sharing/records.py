@@ -137,6 +137,10 @@ class ShareRecords:
         lone = {folder: self.listed(folder + METADATA) for folder in pieces if pieces[folder] == 1}
         return {folder: record for folder, record in lone.items() if record and not record.life.pinned}
 
+    def has_single_metadata(self, folder: str) -> bool:
+        """Return whether any node lists a folder's `.metadata`. Readers could not take the whole folder."""
+        return self.counting(folder + METADATA) is not None
+
     def whole_folders(self) -> set[str]:
         """Return the folders whose files we cannot publish singly, because we list them as one version."""
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
