@@ -217,3 +217,14 @@ def test_fault_that_the_search_found_stays_fixed(name: str) -> None:
 
 def test_files_found_after_the_clock_was_set_back_count_by_their_steps() -> None:
     assert run_seed(drawn(9040), 9040).passed
+
+
+def test_offloading_an_unchanged_model_leaves_another_authors_later_one_current() -> None:
+    ending = play("""
+        peers: [{name: a}, {name: b}, {name: c}]
+        workload:
+          - publish: {by: a, name: best.pth}
+          - publish: {by: b, name: best.pth, at: 12}
+          - offload: {by: a, name: best.pth, at: 24}
+    """)
+    assert ending.node("c").core.query.latest("models", "best.pth").origin == "b"

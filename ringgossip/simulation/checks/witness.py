@@ -145,7 +145,10 @@ class Witness:
         if cause is Cause.PEER and is_rollback and record.life.published_at not in times:
             cause, known = Cause.USER, self._rollbacks.get(record.key, [])
         oracle.signed(record, cause, versions)
-        if cause is Cause.USER and not record.withdrawn:
+        # Offloading an unchanged file only marks it, and must not displace another author's later version.
+        is_unchanged = any((earlier.key, earlier.root) == (record.key, record.root) for earlier in known)
+        is_only_marked = record.life.offloaded and is_unchanged
+        if cause is Cause.USER and not record.withdrawn and not is_only_marked:
             oracle.ledger.prefer(record, known)
 
     def _answered(self, node: Node, answer: Published) -> None:
