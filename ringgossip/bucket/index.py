@@ -6,9 +6,11 @@ until a writer replaces it. If an object could not be read, each scan tries it a
 """
 
 import re
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from itertools import islice, takewhile
 from typing import Final
 
@@ -16,7 +18,9 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, Backend, Listed, Missing, listing, prefetched
 from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.joint_saves import partners_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.shards import index_of, save_of, shard_count, shard_names
 from ringgossip.errors import OperationFailed, PeerMisbehaved
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import (
@@ -35,6 +39,7 @@ _MAX_SMALL: Final = 4096  # bytes of an order or a member object
 _MAX_MEMBERS: Final = 32  # Only the most recently written member objects are read.
 _MEMBER_LIFE: Final = 3 * 86400.0  # Writers renew theirs daily, so a much older one is of a dead node.
 _MAX_HISTORY: Final = 32  # older versions of a file that `describe` reads
+_NEARBY: Final = 4  # versions read on each side of a save that is older than those
 _MAX_SKIPPED: Final = 100_000
 _MAX_CACHED: Final = 20_000
 _MAX_RETRIED: Final = 20  # unreadable objects per scan
@@ -73,6 +78,7 @@ class Index:
         # (key hash, sequence) -> the versions with that sequence. A database may have hundreds of kept ones.
         self._kept: dict[tuple[bytes, int], list[Description]] = {}
         self._heads: dict[bytes, Stored] = {}  # from the last scan; saves `describe` a listing
+        self._stored_until: dict[ArtifactKey, int] = {}  # see `_last_published`; until the next scan
         self._orders: dict[str, float] = {}  # key -> its modification time when it was read
         self._intact_orders: set[str] = set()
         self._members: dict[Listed, tuple[bytes, bytes]] = {}
@@ -104,6 +110,7 @@ class Index:
         requests += 2 + len(orders) // PAGE + len(members) // PAGE
         metas = self._read_members(members)
         self._heads = heads
+        self._stored_until = {}
         latest = sorted(heads.values(), key=lambda stored: -stored.modified)
         found = tuple(Head(one.entry, bases[one.key_hash], marks[one.key_hash]) for one in latest)
         return Scanned(found, self._read_orders(orders), metas, requests, readable)
@@ -301,9 +308,12 @@ class Index:
             kind = KINDS.get(found[0].record.kind)
             if kind is None or not kind.live:
                 found += islice(versions, _MAX_HISTORY)
-                marks = self.marked(key_hash) if len(found) > _MAX_HISTORY else []
-                older = (mark for mark in reversed(marks) if mark < found[-1].record.sequence)
-                return found + [one for mark in older for one in at(key_hash, mark)]
+                if len(found) <= _MAX_HISTORY:
+                    return found
+                oldest = found[-1].record
+                needed = {*self.marked(key_hash), *self._near_last_whole_save(oldest, objects)}
+                older = (sequence for sequence in sorted(needed, reverse=True) if sequence < oldest.sequence)
+                return found + [version for sequence in older for version in at(key_hash, sequence)]
             newest = found[0].record
             # The newest sequence may have a second version too, from another data folder.
             same = takewhile(lambda one: one.sequence == newest.sequence, objects)
@@ -321,6 +331,39 @@ class Index:
             artifacts.append(StoredVersions(key_hash, records))
             certificates |= {one.certificate: None for one in found}
         return Described(tuple(artifacts), tuple(certificates), tuple(problems))
+
+    def _near_last_whole_save(self, record: Record, older: Iterator[Stored]) -> list[int]:
+        """Return the `older` sequences from the time when another file of the save stopped being uploaded."""
+        times = (self._last_published(record.key._replace(name=name)) for name in _saved_with(record))
+        stops = {time for time in times if 0 < time <= record.life.published_at}
+        objects = list(older) if stops else []
+        published_at = cache(self._published_at)
+        nearby = []
+        for stop in stops:  # The earliest may be that of a frozen shard, which is part of every later save.
+            at = bisect_left(objects, -stop, key=lambda stored: -published_at(stored))
+            nearby += objects[max(0, at - _NEARBY) : at + _NEARBY]
+        return [stored.sequence for stored in nearby]
+
+    def _last_published(self, key: ArtifactKey) -> int:
+        """Return when an artifact's newest intact version was published; 0 if there is none."""
+        known = self._stored_until
+        if key not in known:
+            known[key] = next(filter(None, map(self._published_at, self.versions(key.hash))), 0)
+        return known[key]
+
+    def _published_at(self, stored: Stored) -> int:
+        with suppress(Damaged):
+            return self.read(stored)[0].record.life.published_at
+        return 0
+
+
+def _saved_with(record: Record) -> list[str]:
+    """Return the names of the files that a version is useful only together with."""
+    index = index_of(record.name)
+    if index is None:
+        return list(partners_of(record))
+    save = save_of(record)
+    return [index, *shard_names(index, shard_count(record.name) if save is None else save.shards)]
 
 
 def _order_key(order: bytes) -> str:

@@ -8,12 +8,14 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from ringgossip.bucket import index
 from ringgossip.bucket.backend import BucketError, Refused
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.index import Index
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import TimedOut
 from ringgossip.protocol.bucket.access import Access
+from ringgossip.protocol.bucket.slots import UploadSlots
 from tests.node.test_accidents import MIRROR, problems
 from tests.search.machine import Machine
 from tests.search.test_delivering import Start, everything, on, rest, save
@@ -261,3 +263,63 @@ async def test_shards_that_make_no_stored_save_are_reported(start: Start, a) -> 
         assert sum("no recent whole save" in call.args[2] for call in fault.call_args_list) == 1
     await trio.sleep(620)
     assert "bucket_failing" not in problems(a)
+
+
+async def restored_steps(start: Start, trainer: Machine, names: list[str]) -> set[int]:
+    """Replace a stopped trainer by an empty machine; return the steps of the files that it gets back."""
+    restore(trainer)
+    shutil.rmtree(trainer.work / "models")
+    (trainer.work / "models").mkdir()
+    await start(trainer)
+    await everything(trainer)
+    return {int((trainer.work / "models" / name).read_text().split()[1]) for name in names}
+
+
+@pytest.mark.parametrize("layout", ["fixed pair", "fixed shards"])
+def test_bucket_that_is_slower_than_the_trainer_gets_whole_saves(layout: str, tmp_path: Path) -> None:
+    names = LAYOUTS[layout](1)
+
+    @on(a=MIRROR)
+    async def story(start: Start, a) -> None:
+        await add_bucket(start, a)
+        await rotate(a, names, 1)
+        permits: list[int] = []
+        with (
+            patch.object(UploadSlots, "is_free", lambda *_: bool(permits and permits.pop())),
+            patch.object(UploadSlots, "next_release", lambda _, now: now + 5),
+        ):
+            for step in range(2, 8):
+                await rotate(a, names, step)
+                permits.append(step)  # One file goes up for each save.
+                await rest()
+            await a.stop()
+        [step] = await restored_steps(start, a, names)
+        assert step >= 4
+
+    story(tmp_path)
+
+
+@pytest.mark.parametrize("layout", ["fixed pair", "fixed shards"])
+def test_restore_finds_a_whole_save_behind_a_long_history(layout: str, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(index, "_MAX_HISTORY", 1)
+    monkeypatch.setattr(index, "_NEARBY", 1)
+    names = LAYOUTS[layout](1)
+    put = FolderBackend.put
+
+    def put_all_but_the_last_file(backend: FolderBackend, key: str, *content) -> None:
+        if key.endswith(names[-1]):
+            raise Refused("it takes too long")
+        put(backend, key, *content)
+
+    @on(a=MIRROR)
+    async def story(start: Start, a) -> None:
+        await add_bucket(start, a)
+        for step in (1, 2):
+            await rotate(a, names, step)
+        with patch.object(FolderBackend, "put", put_all_but_the_last_file):
+            for step in range(3, 7):
+                await rotate(a, names, step)
+            await a.stop()
+        assert await restored_steps(start, a, names) == {2}
+
+    story(tmp_path)

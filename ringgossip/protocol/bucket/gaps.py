@@ -7,6 +7,7 @@ replaces. These are queries only; `uploads.py` decides who uploads, and when.
 from ringgossip.content.descent import descent
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.successors import Presence, Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.earlier import is_replicated
@@ -16,7 +17,7 @@ from ringgossip.protocol.replicas.inventory import Reason
 class Gaps:
     """Compares the bucket's contents with the catalog and with our copies."""
 
-    def __init__(self, context: Context, *, successors: Successors) -> None:
+    def __init__(self, context: Context, *, successors: Successors, saves: HeldSaves) -> None:
         self._me = context.me
         self._catalog = context.catalog
         self._rules = context.rules
@@ -24,6 +25,7 @@ class Gaps:
         self._placement = context.placement
         self._contents = context.placement.bucket
         self._successors = successors
+        self._saves = saves
 
     def lacking(self, newest: Record) -> Record | None:
         """Return the version or withdrawal that the bucket should have and lacks, if any."""
@@ -60,6 +62,8 @@ class Gaps:
         return min(needed, key=lambda record: record.sequence, default=None)
 
     def _latest_usable(self, lacking: Record) -> Record | None:
+        if (of_held_save := self._saves.version(lacking.key.hash)) is not None:
+            return of_held_save
         visible = self._versions.visible(lacking.key)
         if visible is None or self._successors.target(visible) is not Presence.AWAITED:
             return visible

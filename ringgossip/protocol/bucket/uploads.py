@@ -27,6 +27,7 @@ from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.gaps import Gaps
+from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Prune, Rebase, Unproven, Upload, Uploaded
 from ringgossip.protocol.bucket.prune_queue import PruneQueue
 from ringgossip.protocol.bucket.slots import LARGE, Length, UploadSlots
@@ -115,7 +116,8 @@ class Uploads:
         self._successors = Successors(
             catalog=context.catalog, contents=contents, is_held=context.placement.holders
         )
-        self._gaps = Gaps(context, successors=self._successors)
+        self._saves = HeldSaves(context, is_due=self._is_due)
+        self._gaps = Gaps(context, successors=self._successors, saves=self._saves)
         self.to_prune = PruneQueue(
             context,
             settings=settings,
@@ -123,7 +125,7 @@ class Uploads:
             successors=self._successors,
             is_caught_up=is_caught_up,
         )
-        self._deferred: dict[bytes, None] = {}  # key hashes that wait for a successor or a target
+        self._deferred: dict[bytes, None] = {}  # key hashes for which `_awaits_another` holds
         self._deadlines = Deadlines()
         self._ready: dict[tuple[str, Length], dict[bytes, None]] = {
             (kind, length): {} for kind in kinds_by_rank() for length in Length
@@ -236,7 +238,7 @@ class Uploads:
         return out
 
     def _report_torn_saves(self, record: Record, now: float) -> Out:
-        """Report a model whose shards each go up in time, but never those of one save."""
+        """Report a model of which no save could be held until it was stored, as on a full disk."""
         index = index_of(record.name)
         if index is None or len(self._holders.writers()) > 1:  # We know only our own uploads.
             return []
@@ -247,7 +249,7 @@ class Uploads:
             return []
         line = (
             f"it has no recent whole save of {index}, whose shards change before all are uploaded: "
-            "save less often, or into a new folder `checkpoint-N` each time"
+            "free the disk for a copy of them, save less often, or into a new folder `checkpoint-N` each time"
         )
         return self._access.fault(index.encode(), line, now)
 
@@ -265,6 +267,8 @@ class Uploads:
             self._base_at = now + _BASE_RETRY
         elif isinstance(job, Upload):
             self.to_prune.interrupted(record)
+            if failed.cause is not Culprit.BUCKET and record == self._saves.version(key_hash):
+                self._saves.release(key_hash)
         if failed.cause is Culprit.OBJECT:
             return self._discovery.found_damaged(record, failed.reason, now)
         if failed.is_foreign:
@@ -290,7 +294,13 @@ class Uploads:
     def _is_writer(self) -> bool:
         return self._me in self._holders.writers()
 
+    def _is_due(self, record: Record, now: float) -> bool:
+        pending = self._pending.get(record.key.hash)
+        return pending is not None and now >= pending.not_before and self._holders.is_ours_to_write(record)
+
     def _forget(self, key: ArtifactKey) -> None:
+        if self._saves.is_unsent(key.hash):
+            self._saves.release(key.hash)
         self._pending.pop(key.hash, None)
         self._unqueue(key)
 
@@ -300,6 +310,7 @@ class Uploads:
 
     def _decide(self, key_hash: bytes, now: float) -> Out:
         """Queue an artifact for upload, pull it, ask its writer, or set a time to look again."""
+        self._saves.update(key_hash, now)
         newest = self._catalog.with_key_hash(key_hash)
         pending = self._pending.get(key_hash)
         if newest is None or pending is None:
@@ -325,7 +336,7 @@ class Uploads:
         return self._pull(lacking, now) if writers[0] == self._me and may_pull else []
 
     def _awaits_another(self, lacking: Record, uploadable: Record | None, writers: list[PeerId]) -> bool:
-        """Return whether an end waits for its successor, or a pointer that we hold for its target."""
+        """Return whether an end waits for its successor, a pointer for its target, or a file for a save."""
         if lacking.withdrawn:
             return self._me in writers and self._successors.are_missing(lacking)
         return uploadable is None and self._versions.visible(lacking.key) == lacking
@@ -403,6 +414,7 @@ class Uploads:
                 if not self._slots.is_free(kind, length, now):
                     break
                 del ready[key_hash]
+                self._saves.update(key_hash, now)
                 record = self._next_version(key_hash)
                 if record is None or key_hash in self._running:
                     out += self._decide(key_hash, now)
