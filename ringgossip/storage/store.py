@@ -321,13 +321,14 @@ class Store:
         return self._publishing.prepare(kind, path, name, metadata or {}, progress, inside, recycle, reading)
 
     def keep_copies(self) -> None:
-        """After `persist`: copy sources that their writer overwrites, and expand our kept predecessors."""
+        """After `persist`: copy sources that the next save may destroy, and expand kept predecessors."""
         if self._space.is_plenty():
-            self._publishing.keep_copies()
+            self._publishing.private_copies.make_queued()
         self._expand_predecessors()
 
     def _tidy(self) -> None:
         self._live.expire_spares()
+        self._publishing.release_unread_copies()
         self._expand_predecessors()
 
     def _expand_predecessors(self) -> None:

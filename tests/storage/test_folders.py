@@ -406,3 +406,23 @@ def test_an_index_that_names_a_missing_shard_is_refused_with_its_name(tmp_path: 
         write(folder, {"__0_0.distcp": b"x"})
         with pytest.raises(ArtifactRefused, match=r"no \.metadata"):
             one.prepare("models", folder, "ckpt/")
+
+
+def test_on_nfs_an_unread_copy_stays_only_if_its_checkpoint_is_deleted(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("ringgossip.storage.files.places.hides_open_files", lambda _: True)
+    with Store.open(tmp_path / "data") as store:
+        records = []
+        for step in (1, 2):
+            (folder := tmp_path / f"step-{step}").mkdir()
+            (folder / "a.bin").write_bytes(content(MIB, seed=step))
+            records.append(sent(store, folder, step))
+            store.keep_copies()
+            shutil.rmtree(tmp_path / "step-1", ignore_errors=True)
+        with monkeypatch.context() as later:
+            later.setattr("ringgossip.storage.published.private_copies.UNREAD_SECONDS", 0)
+            store._tidy()
+        assert len(list((tmp_path / "data/published").iterdir())) == 1
+        for step, record in enumerate(records, 1):
+            assert bytes(store.read_chunk(record.root, 0)) == content(MIB, seed=step)
+        store.drop(records[0])
+        assert not any((tmp_path / "data/published").iterdir())

@@ -192,6 +192,15 @@ class PlaceTable:
                 return True
         return False
 
+    def remove_copy(self, copy: Place) -> bool:
+        """Undo `add_copy`; return False if the copy is gone, has taken over, or is the only place left."""
+        with self._lock:
+            known = self._contents.get(copy.root, [])
+            if copy.records or copy not in known or len(known) == 1:
+                return False
+            known.remove(copy)
+        return True
+
     def is_previous(self, record: Record) -> bool:
         """Return whether this dropped version is still kept as a delta base."""
         with self._lock:

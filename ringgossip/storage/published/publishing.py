@@ -13,7 +13,7 @@ import os
 import sqlite3
 import stat
 import time
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -42,7 +42,6 @@ from ringgossip.storage.files.disk import (
     Signature,
     Steps,
     clone,
-    copy_range,
     open_inside,
     place_inside,
     read_at,
@@ -53,10 +52,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.folders import (
     FolderFiles,
     combine_signatures,
-    copy_folder,
-    folder_signature,
     list_folder,
-    remove_all,
 )
 from ringgossip.storage.files.hashing import Hashing, hash_file
 from ringgossip.storage.files.openers import has_writer
@@ -67,6 +63,7 @@ from ringgossip.storage.holdings.fresh import mark_fresh
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.connection import Pending
 from ringgossip.storage.index.tables import SourceRow
+from ringgossip.storage.published.private_copies import PrivateCopies
 from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource, Previous
 from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
 from ringgossip.storage.snapshots.samples import Sample
@@ -138,7 +135,9 @@ class Publishing:
         self._waiting: OrderedDict[tuple[str, str, bytes], _Waiting] = OrderedDict()
         # By thread id, the place that the thread is preparing and has not added to `_waiting` yet.
         self._in_hand: dict[int, Place] = {}
-        self._written_over: deque[Record] = deque(maxlen=_PENDING)
+        self.private_copies = PrivateCopies(
+            holdings=holdings, space=live.space, temporary_path=self.temporary_path
+        )
         self._cloneless: set[int] = set()  # devices on which a reflink failed
         self._unwritten: WeakValueDictionary[str, Pending[None]] = WeakValueDictionary()
         self._lock = Lock()
@@ -273,11 +272,14 @@ class Publishing:
         if waiting is not None:
             self._release(waiting.place)
 
+    def _is_being_prepared(self, place: Place) -> bool:
+        """The caller holds the lock."""
+        return place in (*(waiting.place for waiting in self._waiting.values()), *self._in_hand.values())
+
     def _release(self, place: Place) -> None:
         """Delete our copy unless a version or another preparation uses it."""
         with self._lock:
-            used = [*(waiting.place for waiting in self._waiting.values()), *self._in_hand.values()]
-            if any(other is place for other in used):
+            if self._is_being_prepared(place):
                 return
         if place in self.holdings.table.places(place.root):
             return
@@ -327,8 +329,8 @@ class Publishing:
         if kept is not None:
             self.holdings.table.keep_as_predecessor(kept)
         self.holdings.table.link(record, place)
-        if waiting is not None and waiting.overwritten:
-            self._written_over.append(record)
+        if waiting is not None:
+            self.private_copies.published(record, place, is_overwritten=waiting.overwritten)
         self.live.settled(place)
         with self._lock:
             self._waiting.pop(key, None)
@@ -344,45 +346,13 @@ class Publishing:
             return None  # We have no file of our own.
         return before if is_requested or descent(before, record).may_lack_data else None
 
-    def keep_copies(self) -> None:
-        """Make private copies of sources that their writer saves in place.
-
-        The next save destroys the source. The copy lets slow receivers finish, and is the delta base
-        of the next version. A source that changes during the copy is not kept.
-        """
-        while self._written_over:
-            record = self._written_over.pop()
-            place = self.holdings.table.version(record)
-            if place is None or place.kind is not PlaceKind.USER:
-                continue
-            path = _temporary(self.holdings.layout.published)
-            if place.listing is not None:
-                self._keep_folder(record, place, place.listing, path)
-                continue
-            try:
-                with self.holdings.files.get(place) as source, path.open("xb") as target:
-                    assert isinstance(source, int)
-                    copy_range(source, 0, place.size, target.fileno(), 0)
-                    same = Signature.of(os.fstat(source)).same_file(place.signature)
-                path = path.rename(path.with_suffix(".copy"))  # The suffix marks the copy as complete.
-                copy = Place(PlaceKind.CLONE, path, Signature.of(path.lstat()), place.root, place.chunk_size)
-                if not same or not self.holdings.table.add_copy(record, copy.unverified()):
-                    remove(path)
-            except (OSError, StoreError):
-                _clear(path)  # The copy is only an optimisation.
-
-    def _keep_folder(self, record: Record, place: Place, listing: Listing, path: Path) -> None:
-        try:
-            copy_folder(place.path, path, listing)
-            found = folder_signature(path, listing)
-            if found is not None and folder_signature(place.path, listing) == place.signature:
-                copy = Place(PlaceKind.CLONE, path, found, place.root, place.chunk_size, listing=listing)
-                if self.holdings.table.add_copy(record, copy.unverified()):
-                    return
-        except OSError:
-            pass  # The copy is only an optimisation.
-        with contextlib.suppress(OSError):
-            remove_all(path)
+    def release_unread_copies(self) -> None:
+        """Delete the private copies that have served their purpose."""
+        for copy in self.private_copies.unread():
+            with self._lock:
+                is_removed = not self._is_being_prepared(copy) and self.holdings.table.remove_copy(copy)
+            if is_removed:
+                self.holdings.copies.delete(copy)
 
     # --- immutable files --------------------------------------------------------------------------
 

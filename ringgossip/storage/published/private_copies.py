@@ -1,0 +1,114 @@
+"""Private copies of published sources that an open descriptor cannot protect from the next save.
+
+| the source | its copy goes |
+|---|---|
+| is overwritten in place | with its version, or once that is no delta base any more |
+| is a new checkpoint in a subfolder on NFS, so we must close it | also when unread, if the source is intact |
+
+A copy is read in preference to its source, and takes over the version when that is gone. Making one may
+fail: slow receivers then get a later version instead.
+"""
+
+import contextlib
+import os
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from ringgossip._base.clock import monotonic
+from ringgossip._base.log import log
+from ringgossip.content.folders import Listing
+from ringgossip.content.record import Record
+from ringgossip.errors import StoreError
+from ringgossip.storage.files.disk import Signature, copy_range
+from ringgossip.storage.files.folders import copy_folder, folder_signature, remove_all
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.layout import Space
+
+UNREAD_SECONDS: Final = 600.0
+_NEW_FOR: Final = 3_600_000  # milliseconds. A folder of older checkpoints is not being rotated quickly.
+_MAX_QUEUED: Final = 4096
+
+
+class PrivateCopies:
+    """Makes the copies, and finds those that are no longer needed. Thread-safe."""
+
+    def __init__(self, *, holdings: Holdings, space: Space, temporary_path: Callable[[], Path]) -> None:
+        self._holdings = holdings
+        self._space = space
+        self._temporary_path = temporary_path
+        self._queue: deque[tuple[Record, bool]] = deque(maxlen=_MAX_QUEUED)
+        self._of_closed: dict[Place, Place] = {}  # copy -> the source that we cannot keep open
+
+    def published(self, record: Record, source: Place, *, is_overwritten: bool) -> None:
+        """Queue a version of ours, if it needs a copy."""
+        is_new = record.life.published_at < record.life.modified_ns // 10**6 + _NEW_FOR
+        if is_overwritten or (source.blocks_removal and record.kind == "models" and is_new):
+            self._queue.append((record, is_overwritten))
+
+    def make_queued(self) -> None:
+        """Copy the queued versions, the latest first. Blocks."""
+        while self._queue:
+            record, is_overwritten = self._queue.pop()
+            source = self._holdings.table.version(record)
+            if source is None or source.kind is not PlaceKind.USER:
+                continue
+            if is_overwritten:
+                self._make(record, source)
+            elif not self._space.allows_reserve(source.size):
+                log.warning("the data folder has no room to copy %s: keep it until it is sent", source.path)
+            elif (copy := self._make(record, source)) is not None:
+                copy.read_at = monotonic()
+                self._of_closed[copy] = source
+
+    def unread(self) -> list[Place]:
+        """Return the copies that have no reader, and whose source can serve the version. Blocks."""
+        found = []
+        for copy, source in list(self._of_closed.items()):
+            if copy.forgotten or copy.records:
+                self._of_closed.pop(copy, None)
+            elif monotonic() >= copy.read_at + UNREAD_SECONDS and _is_intact(source):
+                found.append(copy)
+        return found
+
+    def _make(self, record: Record, source: Place) -> Place | None:
+        """Copy a source and register the copy, unless the source changes meanwhile."""
+        path = temporary = self._temporary_path()
+        with contextlib.suppress(OSError, StoreError):
+            if source.listing is not None:
+                signature = _copy_folder(source, source.listing, path)
+            else:
+                path = temporary.with_suffix(".copy")  # The suffix marks the copy as complete.
+                signature = self._copy_file(source, temporary, path)
+            if signature is not None:
+                copy = Place(
+                    PlaceKind.CLONE, path, signature, source.root, source.chunk_size, listing=source.listing
+                )
+                if self._holdings.table.add_copy(record, copy.unverified()):
+                    return copy
+        with contextlib.suppress(OSError):
+            remove_all(temporary)
+            remove_all(path)
+        return None
+
+    def _copy_file(self, source: Place, temporary: Path, path: Path) -> Signature | None:
+        with self._holdings.files.get(source) as fd, temporary.open("xb") as target:
+            assert isinstance(fd, int)
+            copy_range(fd, 0, source.size, target.fileno(), 0)
+            if not Signature.of(os.fstat(fd)).same_file(source.signature):
+                return None
+        return Signature.of(temporary.rename(path).lstat())
+
+
+def _copy_folder(source: Place, listing: Listing, path: Path) -> Signature | None:
+    copy_folder(source.path, path, listing)
+    is_unchanged = folder_signature(source.path, listing) == source.signature
+    return folder_signature(path, listing) if is_unchanged else None
+
+
+def _is_intact(source: Place) -> bool:
+    with contextlib.suppress(OSError):
+        return source.is_unmodified(None)
+    return False
