@@ -5,7 +5,7 @@ import shutil
 import pytest
 import trio
 
-from tests.node.test_accidents import MIRROR, files, full
+from tests.node.test_accidents import MIRROR, files, full, problems
 from tests.node.test_layouts import METADATA, SHARDS, sizes
 from tests.node.test_mirror import Run, on_peers
 from tests.search import virtual_time
@@ -87,7 +87,7 @@ async def test_shards_in_a_checkpoint_folder_merge(start: Start, a, b) -> None:
 
 
 @on(a=MIRROR, b=MIRROR)
-async def test_wait_warns_of_a_shard_that_missed_a_save(start: Start, a, b) -> None:
+async def test_wait_and_status_warn_of_a_shard_that_missed_a_save(start: Start, a, b) -> None:
     write(a, "last/rank0")
     write(b, "last/rank1")
     await trio.sleep(70)
@@ -95,6 +95,36 @@ async def test_wait_warns_of_a_shard_that_missed_a_save(start: Start, a, b) -> N
     write(a, "last/rank0", b"the next step")
     await rest()
     assert "rank1 is older" in await warnings(a)
+    assert "delivery_incomplete" not in problems(a)  # The other machine may still be saving.
+    await trio.sleep(50)
+    assert "last/rank1" in problems(a)["delivery_incomplete"]
+    write(b, "last/rank1", b"its next step")
+    await rest()
+    assert "delivery_incomplete" not in problems(a)
+
+
+async def prune_like_verl(trainer: Machine) -> None:
+    for step in (1, 2):
+        write(trainer, f"global_step_{step}/actor/weights")
+        write(trainer, f"global_step_{step}/data")
+        shutil.rmtree(trainer.work / f"models/global_step_{step - 1}/actor", ignore_errors=True)
+        await rest()
+
+
+@on(a=MIRROR, b={"deliver": [{"kind": "models"}]})
+async def test_partly_deleted_checkpoint_is_reported_until_the_rest_goes(start: Start, a, b) -> None:
+    await prune_like_verl(a)
+    await rest()
+    assert "global_step_1/" in problems(a)["mirror_holds_back"]
+    shutil.rmtree(a.work / "models/global_step_1")
+    await rest()
+    assert "mirror_holds_back" not in problems(a) and tree(b) == tree(a)
+
+
+@on(a={"share": [{"kind": "models", "mirror": True, "folders": False}]}, b={"deliver": [{"kind": "models"}]})
+async def test_mirror_of_single_files_follows_a_partial_deletion(start: Start, a, b) -> None:
+    await prune_like_verl(a)
+    assert tree(b) == tree(a)
 
 
 @pytest.mark.parametrize("layout", ["ckpt_rank{}", "last/zero_pp_rank_{}_optim_states"])

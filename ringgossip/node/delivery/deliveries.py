@@ -9,10 +9,11 @@ from typing import Any, Final
 
 import trio
 
+from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import subject_of
 from ringgossip.errors import UsageError
 from ringgossip.events import (
@@ -35,6 +36,7 @@ from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol.sharing.torn_steps import mixed_steps
 
 _MAX_WARNINGS: Final = 5
 # The events after which another version may count, or be readable here.
@@ -183,6 +185,15 @@ class Deliveries:
                     rights_remedy(ours, f"--reads {rights_text((*(ours.reads or ()), kind))}"),
                 )
 
+    def _models(self) -> Iterator[Record]:
+        """Yield the models that count, and that some folder gets."""
+        query = self._engine.core.query
+        rules = [rule for rule in self._engine.config.deliver if rule.kind == "models"]
+        for record in query.listed("models") if rules else ():
+            is_matched = any(rule.matches(record.kind, record.name) for rule in rules)
+            if is_matched and query.latest(record.kind, record.name) == record:
+                yield record
+
     def problems(self) -> list[Problem]:
         """Return the first path that is blocked, the commands that failed, and the first incomplete paths."""
         state, found = self.to_json(), list(self._not_permitted())
@@ -199,6 +210,7 @@ class Deliveries:
             text = f"{names_text(shared)}: a copy in WAL mode, so readers of two versions share journals"
             remedy = "deliver it with `link: true`, or let all programs open it read-only"
             found.append(problem("journals_shared", text, remedy))
+        found += mixed_steps(self._models(), wall_time())
         notes = (
             f"{one.folder / path} {note}" for one in self._all() for path, note in one.planner.notes.items()
         )

@@ -6,12 +6,8 @@ from pathlib import Path
 import trio
 
 from ringgossip._base.log import log
-from ringgossip.content.checkpoints import Step, is_shard, step_of, step_of_file
 from ringgossip.content.extracts import is_extract
-from ringgossip.content.joint_saves import optimizer_stem
 from ringgossip.content.metadata import require_artifact_name
-from ringgossip.content.order import template
-from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.errors import OperationFailed, UsageError
@@ -34,7 +30,7 @@ from ringgossip.protocol.requests.answers import (
     VersionsRequest,
     WaitRequest,
 )
-from ringgossip.protocol.sharing.ranks import JobSaves
+from ringgossip.protocol.sharing.torn_steps import torn_steps
 from ringgossip.results import Artifact, Version
 
 _MEETING_SECONDS = 10.0
@@ -175,8 +171,9 @@ class VersionVerbs:
         there = await waiting.run(_until(deadline))
         for found in there:
             own.require_whole(found.record, found.path)
-        torn = _torn_steps(there)
-        there = [found._replace(warning=found.warning or torn.get(found.path, "")) for found in there]
+        models = self._query.listed(kind) if kind == "models" else ()
+        torn = torn_steps({str(found.path): found.record for found in there}, models)
+        there = [found._replace(warning=found.warning or torn.get(str(found.path), "")) for found in there]
         there = await self._own_games_in_no_folder(kind, deadline) + there
         unread = self._query.first_read_warning(trio.current_time())
         if not unread and self._query.may_be_outdated():
@@ -185,14 +182,7 @@ class VersionVerbs:
                 "after a restore, see `ringgossip help recovery` before you resume"
             )
         notes = own.copies_of_links({found.path: found.record for found in there})
-        jobs = JobSaves(self._query.listed(kind) if kind == "models" else ())
-        notes |= {
-            found.path: f"{found.path} {why}" for found in there if (why := jobs.why_partial(found.record))
-        }
-        return [
-            self._delivered(found, _thinner_warning(found, there) or notes.get(found.path) or unread)
-            for found in there
-        ]
+        return [self._delivered(found, notes.get(found.path) or unread) for found in there]
 
     async def _own_games_in_no_folder(self, kind: str, deadline: float) -> list[Found]:
         """Fetch the games that this node published before a restore. No delivery brings them back."""
@@ -263,36 +253,3 @@ def _require_sequence(sequence: int) -> None:
 
 def _until(deadline: float) -> float:
     return max(0.0, round(deadline - trio.current_time(), 1))
-
-
-def _torn_steps(there: list[Found]) -> dict[Path, str]:
-    """Return a warning for each file that is later than its folder's last step with all ranks and state."""
-    folders: dict[Path, dict[tuple[int, ...], list[Path]]] = {}
-    for record, path, _ in there:
-        if record.kind == "models" and (step := step_of_file(step_of(path.name))):
-            folders.setdefault(path.parent, {}).setdefault(step, []).append(path)
-    warnings: dict[Path, str] = {}
-    for steps in folders.values():
-        fullest: list[Path] = []
-        for _, files in sorted(steps.items()):
-            has_parts = any(is_shard(file.name) or optimizer_stem(file.name) is not None for file in fullest)
-            is_alike = template(files[0].name) in (template(file.name) for file in fullest)
-            if len(files) >= len(fullest):
-                fullest = files
-            elif has_parts and is_alike:
-                text = f"the step of {files[0]} has fewer files than that of {fullest[0].name}"
-                warnings |= dict.fromkeys(files, f"{text}, so its save or upload may have been interrupted")
-    return warnings
-
-
-def _thinner_warning(found: Found, there: list[Found]) -> str:
-    """Return a warning if a checkpoint lacks files of the latest full one before it."""
-    record = found.record
-    if not record.life.parts:
-        return ""
-    step = Step.of(record.kind, record.name)
-    unlike = (other for other in reversed(there) if other.record.life.parts != record.life.parts)
-    for other in unlike:
-        if is_thinner(record, other.record) and step.succeeds(Step.of(record.kind, other.record.name)):
-            return f"{found.path} lacks files of {other.path}, so its save may have been interrupted"
-    return ""

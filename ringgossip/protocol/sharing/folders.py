@@ -5,7 +5,7 @@ A quiet folder need not be whole: its writer may have died while it saved, saved
 
 from collections.abc import Callable, Mapping
 from posixpath import basename, dirname, join
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
@@ -15,6 +15,8 @@ from ringgossip.content.order import numbers
 from ringgossip.content.record import Record
 from ringgossip.filters import fits
 from ringgossip.protocol.sharing.settling import Seen, Settling
+
+PARTLY_DELETED: Final = "it is partly deleted; to publish the rest, touch one of its files"
 
 
 class Folder(NamedTuple):
@@ -100,7 +102,7 @@ class Completion:
         if share.mirror and self._is_remnant(folder, last):
             return f"it has expired, and what is left of it has no {last}"
         if self._has_only_lost_files(folder):
-            return "it is partly deleted; to publish the rest, touch one of its files"
+            return PARTLY_DELETED
         if metadata := self._outdated_metadata(folder):
             return f"it is partly saved again; if it is whole, touch its {metadata}"
         return self._why_by_last_file(folder, last) if last else ""

@@ -40,6 +40,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.sharing.folders import PARTLY_DELETED
 from ringgossip.protocol.sharing.ranks import JobSaves
 from ringgossip.protocol.sharing.rotations import Line, Rotations, is_equivalent
 from ringgossip.protocol.sharing.settling import Seen, Settling
@@ -104,6 +105,7 @@ class Mirror:
         self._of_lost_trainers: list[Record] = []
         self._ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
+        self._partly_deleted: list[str] = []  # checkpoint folders
         self._rotations = Rotations()
         self._due = -math.inf
         self.is_tight = False
@@ -221,6 +223,7 @@ class Mirror:
             return Decisions([], [])
         self._due = now + (len(self._known) + len(self._deleted)) / _NAMES_PER_SECOND
         self._held = {}
+        self._partly_deleted = [name for name, why in settling.skipped(0).items() if why == PARTLY_DELETED]
         self.last_good = []
         self.is_tight = self._share.mirrors_models and _lacks_room_for_a_save(settling, free)
         self._ending = dict.fromkeys(filter(self._query.holds, self._ending))
@@ -473,6 +476,12 @@ class Mirror:
             text = f"names deleted from {folder} stay in the cluster, because {why}: {_some(names)}"
             fetch = f"`ringgossip wait {self._share.kind} {shlex.quote(names[0])}` fetches a copy"
             yield problem("mirror_holds_back", text, f"{fetch}; if you need none of them, {self._remedy()}")
+        if pruned := sorted(filter(self._listed, self._partly_deleted)):
+            text = (
+                f"other nodes keep all files of the partly deleted checkpoints in {folder}: {_some(pruned)}"
+            )
+            remedy = "delete those folders whole; to mirror each file of later ones, set `folders: false`"
+            yield problem("mirror_holds_back", text, remedy)
         gone = filter(None, map(self._listed, self._deleted))
         reused = [record for record in gone if record.life.last_offloaded and not record.life.offloaded]
         for record in reused[:_SHOWN]:

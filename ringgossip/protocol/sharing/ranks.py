@@ -4,8 +4,10 @@ If each mirror rotated its share alone, the loss of one machine would leave the 
 deleted share stays until a later step has the files of all authors, each with a copy.
 """
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
 from posixpath import basename
 from typing import Final
 
@@ -14,7 +16,7 @@ from ringgossip.content.order import numbers, template
 from ringgossip.content.parts import has_ranks, is_note
 from ringgossip.content.record import Record
 
-_SAME_SAVE: Final = 60_000  # milliseconds within which the ranks of one job finish a checkpoint
+SAME_SAVE: Final = 60_000  # milliseconds within which the ranks of one job finish a checkpoint
 
 
 class JobSaves:
@@ -44,48 +46,47 @@ class JobSaves:
         later = (files for other, files in self._steps.items() if self._order[other].succeeds(step))
         return any(needed <= _kinds_of(filter(counts, files)) for files in later)
 
-    def why_partial(self, record: Record) -> str:
-        """Return why a job may be unable to resume from a delivered record; empty if nothing shows that."""
-        if not self._joint or not _is_of_ranks(record):
-            return ""
+    def fuller_step(self, record: Record) -> str | None:
+        """Return an earlier step of several machines that has files which a record's step lacks."""
         step = step_of_job(record.name)
-        if step in self._joint and record.is_folder:
-            return "has the files of only one machine; set `folders: false`, see `ringgossip help pipelines`"
-        if self._is_outdated(record):
-            return "is older than the files that other machines have saved beside it, so steps may be mixed"
         earlier = self._fullest.get(template(step))
         if earlier is None or step not in self._steps or not self._order[step].succeeds(self._order[earlier]):
-            return ""
-        is_full = _kinds_of(self._joint[earlier]) <= _kinds_of(self._steps[step])
-        return "" if is_full else f"is of a save that lacks the files of other machines, unlike {earlier}"
+            return None
+        return None if _kinds_of(self._joint[earlier]) <= _kinds_of(self._steps[step]) else earlier
 
-    def _is_outdated(self, shard: Record) -> bool:
-        """Return whether the other machines have saved over a folder once more than this shard's author."""
-        return any(
-            other.origin != shard.origin
-            and other.sequence > shard.sequence
-            and other.life.saved_at > shard.life.saved_at + _SAME_SAVE
-            for other in filter(_is_of_ranks, self.files_of(shard))
-        )
+    @cached_property
+    def outdated(self) -> dict[Record, int]:
+        """The shards whose folder other machines have saved over once more, with the time of that save."""
+        found = {}
+        for files in self._joint.values():
+            shards = sorted(filter(is_of_ranks, files), key=lambda shard: shard.life.saved_at)
+            times = [shard.life.saved_at for shard in shards]
+            for shard in shards:
+                for later in shards[bisect_right(times, shard.life.saved_at + SAME_SAVE) :]:
+                    if later.origin != shard.origin and later.sequence > shard.sequence:
+                        found[shard] = later.life.saved_at
+                        break
+        return found
 
 
-def _is_of_ranks(record: Record) -> bool:
+def is_of_ranks(record: Record) -> bool:
+    """Return whether a version is a rank's file, or a folder with such files."""
     return has_ranks(record.life.parts) if record.is_folder else names_a_rank(record.name)
 
 
 def _span_machines(records: Sequence[Record]) -> bool:
     has_several_authors = len({record.origin for record in records}) > 1
-    return has_several_authors and len({record.origin for record in records if _is_of_ranks(record)}) > 1
+    return has_several_authors and len({record.origin for record in records if is_of_ranks(record)}) > 1
 
 
 def _are_of_one_job(files: Sequence[Record]) -> bool:
     """A trainer that takes over may repeat a step, but then it has all the names, or saves them later."""
-    shares = list(filter(_is_of_ranks, files))
+    shares = list(filter(is_of_ranks, files))
     if not _span_machines(shares):
         return False
     if all(share.is_folder for share in shares):
         times = sorted(share.life.saved_at for share in shares)
-        return times[-1] - times[-2] < _SAME_SAVE and len({share.root for share in shares}) > 1
+        return times[-1] - times[-2] < SAME_SAVE and len({share.root for share in shares}) > 1
     return max(Counter(share.origin for share in shares).values()) < len({share.name for share in shares})
 
 
