@@ -63,3 +63,8 @@ def test_excluded_files_cause_no_warning_about_match(folder: Path) -> None:
 def test_partial_file_of_rsync_is_not_shared() -> None:
     names = ["run/.big.pth.9NfEJe", "big.pth.sha256", ".metadata", ".games.sqlite"]
     assert list(filter(Selection("*").ignores, names)) == names[:1]
+
+
+def test_hidden_file_with_an_ordinary_suffix_is_shared() -> None:
+    names = [".a.b.x7kq2m", ".a.b.sha256", ".best.pth.backup", ".games.1.sqlite", ".run.step.000100"]
+    assert list(filter(Selection("*").ignores, names)) == names[:1]

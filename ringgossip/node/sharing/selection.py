@@ -15,13 +15,20 @@ from ringgossip.filters import Globs, globs_of
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
 # Names of the file system itself. NFS and FUSE rename a file that is deleted while it is open.
 _OF_THE_SYSTEM: Final = (f".nfs{'[0-9a-f]' * 4}*", ".fuse_hidden*", "lost+found")
+# rsync appends six random characters, as in `.model.pth.9NfEJe`. Unlike `.sha256` or `.backup`, 99 in 100 of
+# them have a capital, or a digit before a letter.
+_ANY: Final = "[0-9A-Za-z]"
+_OF_RSYNC: Final = (
+    *(f".?*.?*.{_ANY * before}[A-Z]{_ANY * (5 - before)}" for before in range(6)),
+    *(f".?*.?*.{_ANY * before}[0-9][a-z]{_ANY * (4 - before)}" for before in range(5)),
+)
 # Names that programs give to what they have not finished writing, each with the text by which a `match:`
 # pattern asks for them.
 TEMPORARY: Final = {
     "*.tmp": ".tmp",
     "*.tmp.*": ".tmp",
     SAFETENSORS_TEMPORARY: ".tmp",
-    f".?*.?*.{'[0-9A-Za-z]' * 6}": "??????",  # rsync, as in `.model.pth.9NfEJe`
+    **dict.fromkeys(_OF_RSYNC, "??????"),
     "*.part": ".part",
     "*.partial": ".part",
     "*.writing": ".writing",  # the marker beside a database that is being written
