@@ -186,3 +186,12 @@ async def test_warning_outlasts_retire_until_the_old_delivery_is_deleted(
             assert games_at(alice) == [20] and is_named()
             old.unlink()
             await until_async(lambda: not list(alice.monitor.continued_games.problems()))
+
+
+@pytest.mark.parametrize("file", ["a.jsonl"], indirect=True)
+async def test_renamed_file_with_a_banner_is_delivered_once(trainer, player, file, delivered):
+    file.write_text(f"pygame 2.5\n{file.read_text()}")
+    async with trainer as alice, player("bob", alice):
+        await until_async(delivered)
+        play(file.rename(file.with_stem("b")), range(20, 25))
+        await until_async(lambda: delivered() == ["bob/b"] and games_at(alice) == [25])

@@ -76,17 +76,34 @@ def test_only_complete_lines_are_published(author: Author) -> None:
     assert second.metadata == first.metadata | {"games_total": 2}
 
 
-@pytest.mark.parametrize("start", [b"\x1f\x8b\x08", b"SQLite format 3\0", b"\0" * 10])
+@pytest.mark.parametrize("start", [b"\x1f\x8b\x08", b"SQLite format 3\0", b"binary\0\n"])
 def test_other_formats_are_refused(author: Author, start: bytes) -> None:
     author.append(start + games(1))
     with pytest.raises(ArtifactRefused, match="so it is not JSON Lines"):
         author.publish()
 
 
-def test_file_that_was_truncated_under_its_writer_gets_a_remedy(author: Author) -> None:
-    author.append(bytes(5000) + games(1))
-    with pytest.raises(ArtifactRefused, match="let it append"):
-        author.publish()
+def test_file_that_is_truncated_under_its_writer_begins_an_epoch(author: Author) -> None:
+    with author.path.open("wb", buffering=0) as writer:
+        writer.write(games(20))
+        first = author.publish()
+        os.truncate(author.path, 0)
+        writer.write(games(30, seed=1))
+    second = author.publish()
+    assert read_all(author.store, second) == games(30, seed=1)
+    assert descent(first, second) is Descent.NEW_EPOCH
+
+
+@pytest.mark.parametrize("start", [b"pygame 2.5\n[INFO] {}\n", b'7"}\n', bytes(CHUNK + 9) + b"]}\n"], ids=len)
+def test_versions_begin_with_the_first_game(author: Author, start: bytes) -> None:
+    author.append(start + games(2, length=CHUNK))
+    first = author.publish()
+    author.append(games(3))
+    second = author.publish()
+    assert start + read_all(author.store, second) == author.path.read_bytes()
+    assert second.metadata == first.metadata | {"games_total": 5, "skipped_bytes": len(start)}
+    with pytest.raises(OperationFailed, match="before its first game"):
+        Original(author.path, False).require_content(second)
 
 
 @pytest.mark.linux

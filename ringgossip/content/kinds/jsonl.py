@@ -3,6 +3,9 @@
 A version is the file up to its last complete line. Its metadata has an *epoch*, which stays the same as long
 as each version begins with all bytes of the one before, and changes when the file is truncated, replaced or
 rewritten. Holders then keep the previous version, because its games may be in no other.
+
+A version begins with the first game. Before that, the file may have a banner, the rest of a cut line, or the
+zeros that a truncation leaves under a writer which does not append.
 """
 
 import codecs
@@ -15,6 +18,7 @@ from typing import Final
 from ringgossip.content.kinds import open_steady
 from ringgossip.errors import ArtifactRefused, OperationFailed
 
+SKIPPED_BYTES: Final = "skipped_bytes"  # the metadata key for what precedes the first game
 _COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"BZh": "bzip2", b"\xfd7zXZ": "xz"}
 # A first line that only opens a value, or that breaks off before an indented one.
 _SPREAD: Final = re.compile(rb"[\[{ ]+\r?\n|[^\n]*[\[{,] *\r?\n[ \t]")
@@ -34,15 +38,18 @@ def why_not_lines(start: bytes) -> str | None:
     for magic, program in _COMPRESSED.items():
         if start.startswith(magic):
             return f"is compressed with {program}, so it is not JSON Lines or SQLite: unpack it"
-    if start.startswith(b"\0"):
-        return (
-            "begins with zero bytes, so it is not JSON Lines: if it was truncated under its writer, "
-            "stop that, remove them with `tr -d '\\0'`, and let it append (`>>`, or mode \"a\")"
-        )
     if problem := check_start(start):
         return f"{problem}, so it is not JSON Lines: remove what precedes the first game"
     if _SPREAD.match(start[:_START_BYTES].removeprefix(codecs.BOM_UTF8).lstrip()):
         return "is pretty-printed JSON, not JSON Lines: write each game on one line, as `jq -c` does"
+    return None
+
+
+def first_game(text: bytes) -> int | None:
+    """Return the offset of the first line that is a game; None if there is none, or binary data before it."""
+    for line in re.finditer(rb"^[\[{].*", text.partition(b"\0")[0], re.MULTILINE):
+        if is_whole_value(line[0]):
+            return line.start()
     return None
 
 

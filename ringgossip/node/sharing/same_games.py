@@ -9,6 +9,7 @@ from typing import Final
 
 from ringgossip.collecting.containment import Version, missing_game
 from ringgossip.content.descent import has_fewer_games
+from ringgossip.content.kinds.jsonl import SKIPPED_BYTES
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.protocol.catalog.delivered import Content
@@ -45,7 +46,10 @@ def compare(
 
 
 def _compare_lines(before: Record, after: Record, file: Path) -> Verdict:
-    if before.size <= after.size and all(begins_with(file, Content.of(record)) for record in (before, after)):
+    skipped = after.metadata.get(SKIPPED_BYTES)
+    start = skipped if isinstance(skipped, int) else 0
+    contents = map(Content.of, (before, after))
+    if before.size <= after.size and all(begins_with(file, content, start) for content in contents):
         return Verdict.HAS_ALL_GAMES
     return Verdict.OTHER_FILE
 

@@ -120,10 +120,10 @@ def has_content(path: Path, content: Content) -> bool:
         return False
 
 
-def begins_with(path: Path, content: Content) -> bool:
-    """Return whether a file begins with this content. Raises `ArtifactRefused` if it is shorter."""
+def begins_with(path: Path, content: Content, start: int = 0) -> bool:
+    """Return whether a file has this content at `start`. Raises `ArtifactRefused` if it is shorter."""
     with os.fdopen(os.open(path, _READ), "rb", buffering=0) as file:
-        return _hashes_to(file.fileno(), content)
+        return _hashes_to(file.fileno(), content, start=start)
 
 
 def _has_files(top: Path, listing: Listing, content: Content) -> bool:
@@ -131,12 +131,12 @@ def _has_files(top: Path, listing: Listing, content: Content) -> bool:
         return listing.size == content.size and _hashes_to(files, content)
 
 
-def _hashes_to(file: AnyFile, content: Content, copy: int | None = None) -> bool:
-    """Return whether `file` begins with this content, and write what is hashed to `copy`."""
+def _hashes_to(file: AnyFile, content: Content, copy: int | None = None, start: int = 0) -> bool:
+    """Return whether `file` has this content at `start`, and write what is hashed to `copy`."""
     writing = Lock()  # Concurrent writes to one file spin in the kernel. Other threads hash meanwhile.
 
     def read(view: memoryview, offset: int) -> int:
-        count = read_at(file, view, offset)
+        count = read_at(file, view, start + offset)
         if copy is not None:
             with writing:
                 write_at(copy, view[:count], offset)

@@ -11,6 +11,7 @@ import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from ringgossip.content.kinds.jsonl import SKIPPED_BYTES
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.files.disk import Signature
@@ -70,7 +71,12 @@ class Original:
                 raise OperationFailed(f"{path} is not part of the published folder: move or delete it first")
 
     def require_content(self, record: Record) -> None:
-        """Raise `OperationFailed` unless a version of a JSON Lines file reaches its end."""
+        """Raise `OperationFailed` unless a version of a JSON Lines file has all its bytes."""
+        if skipped := record.metadata.get(SKIPPED_BYTES):
+            raise OperationFailed(
+                f"{self.path} has {skipped} bytes before its first game, which are not published: "
+                "remove them, then offload it again"
+            )
         if self.size > record.size:
             raise OperationFailed(
                 f"{self.path} ends with an unfinished line of {self.size - record.size} bytes, which is not "

@@ -8,6 +8,7 @@ chunk that is copied is hashed, so a snapshot always matches its manifest.
 
 import os
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,14 @@ from typing import Final
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
-from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_lines
+from ringgossip.content.kinds.jsonl import (
+    SKIPPED_BYTES,
+    check_start,
+    count_games,
+    first_game,
+    is_whole_value,
+    why_not_lines,
+)
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
@@ -29,6 +37,7 @@ from ringgossip.storage.snapshots.helper import SnapshotTaken
 _SAMPLE: Final = 8  # chunks, evenly spread
 _ARCHIVES: Final = (b"PK\3\4", b"PAR1")  # Zip and Parquet files cannot be read without their ends.
 _READ_ALL_NS: Final = 3600 * 10**9
+_MAX_PREAMBLE: Final = 4 << 20  # The first game must end within this many bytes after any zeros.
 _MAX_PARSED: Final = 32 << 20  # A longer last line is complete only with its newline.
 
 
@@ -63,6 +72,7 @@ class GrowingSource:
         usable = last and last.manifest.chunk_size == chunk_size and last.row.facts.get(self._EPOCH)
         self._previous = last if usable else None
         self._signature = found
+        self._start = self._find_start()  # All other offsets count from here.
         self.size = self._end()
         self._appended = self.is_sampled = False
         self.has_no_new_line = False  # Nothing, or only an unfinished line, was written since `last`.
@@ -73,7 +83,7 @@ class GrowingSource:
         self._extends = False  # whether the snapshot begins with all bytes of the previous one
 
     def _read(self, offset: int, length: int) -> bytes:
-        data = os.pread(self._fd, length, offset)
+        data = os.pread(self._fd, length, self._start + offset)
         if len(data) < length:
             raise SnapshotPostponed(f"{self._path} was truncated while it was read")
         return data
@@ -82,6 +92,9 @@ class GrowingSource:
         """Return a chunk of the file's first `size` bytes."""
         offset = index * self._chunk_size
         return self._read(offset, min(self._chunk_size, (size or self.size) - offset))
+
+    def _find_start(self) -> int:
+        return 0
 
     def _end(self) -> int:
         return self._signature.size
@@ -136,6 +149,8 @@ class GrowingSource:
         **_: object,
     ) -> SnapshotTaken:
         """Write the snapshot and sync it; the arguments are those of `SnapshotHelper.snapshot`."""
+        if overlay and self._start:  # An overlay reads the user's file at the offsets of the version.
+            return self.snapshot(target, base=b"", there=b"", room=None if room is None else 0)
         count = chunk_count(self.size, self._chunk_size)
         shared = self._chunks_to_share(base)
         if base and not shared:
@@ -220,8 +235,24 @@ class JsonlSource(GrowingSource):
 
     _EPOCH = JSONL_EPOCH
 
+    def _find_start(self) -> int:
+        zeros = self._leading_zeros()
+        first = os.pread(self._fd, self._chunk_size, zeros)
+        if check_start(first) is None:
+            return zeros
+        banner = first_game(first) or first_game(os.pread(self._fd, _MAX_PREAMBLE, zeros))
+        return zeros + (banner or 0)
+
+    def _leading_zeros(self) -> int:
+        count = 0
+        with suppress(OSError):
+            count = os.lseek(self._fd, 0, os.SEEK_DATA)
+        while (block := os.pread(self._fd, self._chunk_size, count)).startswith(b"\0"):
+            count += len(block) - len(block.lstrip(b"\0"))
+        return count
+
     def _end(self) -> int:
-        size = end = self._signature.size
+        size = end = max(0, self._signature.size - self._start)
         first = self._read(0, min(self._chunk_size, size))
         if first.strip() and (problem := why_not_lines(first)):
             raise ArtifactRefused(f"{self._path} {problem}")
@@ -252,4 +283,5 @@ class JsonlSource(GrowingSource):
 
     def facts(self, root: bytes) -> dict[str, str | int]:
         """Return the metadata of the snapshot, which has this root."""
-        return {"games_total": self._games, **super().facts(root)}
+        skipped = {SKIPPED_BYTES: self._start} if self._start else {}
+        return {"games_total": self._games, **skipped, **super().facts(root)}
