@@ -118,6 +118,7 @@ async def test_a_database_that_is_locked_is_published_when_its_writer_has_commit
     source = tmp_path / "games.db"
     with closing(sqlite3.connect(source, isolation_level=None)) as writer:
         writer.execute("CREATE TABLE games(game_id)")
+        writer.execute("PRAGMA journal_mode=MEMORY")
         writer.execute("BEGIN EXCLUSIVE")
         writer.execute("INSERT INTO games VALUES (1)")
         async with (

@@ -17,8 +17,10 @@ import pytest
 from games import add_games, create_games_db, stop
 from waiting import TIMEOUT
 
+from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed, StoreError
+from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.standalone import page_checksum
 
@@ -147,36 +149,50 @@ def test_special_characters_in_names_are_not_uri_options(helper: SnapshotHelper,
     assert snapshot(helper, odd).games_total == 0
 
 
-@pytest.mark.parametrize(
-    ("journal_mode", "program"),
-    [
-        # In WAL mode, BEGIN EXCLUSIVE does not block readers.
-        ("delete", "BEGIN EXCLUSIVE"),
-        ("delete", "PRAGMA locking_mode=EXCLUSIVE"),
-    ],
-)
-def test_snapshot_of_a_locked_database_is_postponed(
-    helper: SnapshotHelper, source: Path, journal_mode: str, program: str
-) -> None:
-    create_games_db(source, journal_mode).close()
-    writer = start_hanging_writer(
-        source,
-        program,
-        """
-        import sqlite3, sys, time
-        database = sqlite3.connect(sys.argv[1], isolation_level=None)
-        database.execute(sys.argv[2])
-        database.execute("INSERT INTO schema_metadata VALUES ('a', 'b')")
-        print("ready", flush=True)
-        time.sleep(600)
-        """,
-    )
-    try:
+def locking_writer(source: Path, pragma: str) -> "closing[sqlite3.Connection]":
+    """Commit 100 games, and return the connection. Its transactions spill into the main file."""
+    writer = sqlite3.connect(source, isolation_level=None)
+    writer.executescript(f"""PRAGMA {pragma}; PRAGMA cache_size=5; CREATE TABLE games(score, body);
+        WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 100)
+        INSERT INTO games SELECT 0, zeroblob(3000) FROM n""")
+    return closing(writer)
+
+
+def scores(copy: Path) -> list[tuple[int, int]]:
+    with closing(sqlite3.connect(copy)) as database:
+        return database.execute("SELECT score, count(*) FROM games GROUP BY 1").fetchall()
+
+
+@pytest.mark.parametrize("journal_mode", ["off", "memory"])
+def test_locked_database_without_a_journal_is_postponed(helper, source, tmp_path, journal_mode) -> None:
+    with locking_writer(source, f"journal_mode={journal_mode}") as writer:
+        writer.executescript("BEGIN; UPDATE games SET score = 1")
+        Path(f"{source}-journal").touch()
         with pytest.raises(SnapshotPostponed, match="locked by another program"):
-            snapshot(helper, source, lock_timeout=0.2)
-        assert not (source.parents[1] / "copy").exists()
-    finally:
-        stop(writer)
+            helper.snapshot(source, tmp_path / "copy", chunk_size=CHUNK, lock_timeout=0.01)
+    assert not (tmp_path / "copy").exists()
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("check_up_to", [0, 2**30])
+@pytest.mark.parametrize("pragma", ["journal_mode=delete", "synchronous=off", "locking_mode=exclusive"])
+def test_locked_database_gives_its_last_commit(helper, source, tmp_path, pragma, check_up_to) -> None:
+    with locking_writer(source, pragma) as writer:
+        writer.executescript("BEGIN; UPDATE games SET score = 1; INSERT INTO games SELECT * FROM games")
+        helper.snapshot(source, tmp_path / "during", chunk_size=CHUNK, check_up_to=check_up_to)
+        writer.execute("COMMIT")
+        helper.snapshot(source, tmp_path / "after", chunk_size=CHUNK, check_up_to=check_up_to)
+    assert (scores(tmp_path / "during"), scores(tmp_path / "after")) == ([(0, 100)], [(1, 200)])
+
+
+@pytest.mark.linux
+def test_deletion_of_the_journal_counts_as_a_change(helper, source) -> None:
+    share = ShareFolder(kind="games", folder=source.parent)
+    with locking_writer(source, "journal_mode=delete") as writer:
+        writer.executescript("BEGIN; UPDATE games SET score = 1")
+        fingerprint, scan = helper.fingerprint(source), dict(scan_folder(share))
+        Path(f"{source}-journal").unlink()
+        assert helper.fingerprint(source) != fingerprint and dict(scan_folder(share)) != scan
 
 
 def test_wal_database_in_exclusive_locking_mode_is_copied(helper: SnapshotHelper, source: Path) -> None:

@@ -20,6 +20,7 @@ from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKI
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
+_JOURNALS: Final = ("-wal", "-journal")  # A commit ends with a change to one of these.
 _MAX_LINKED_FOLDERS: Final = 100  # A link may lead to a whole data set.
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
 # to 10 ms. Timestamps this close together are taken to come from the same rename.
@@ -86,7 +87,7 @@ def scan_folder(
             continue
         if below and not entries and selection.matches(below):
             skip(below, EMPTY_FOLDER)
-        have_wal = {entry.name.removesuffix("-wal") for entry in entries if entry.name.endswith("-wal")}
+        have_journal = {entry.name.rpartition("-")[0] for entry in entries if entry.name.endswith(_JOURNALS)}
         for entry in entries:
             name = f"{below}/{entry.name}" if below else entry.name
             if selection.ignores(name):
@@ -119,8 +120,8 @@ def scan_folder(
                     renamed.pop(name, None)
                 elif abs(signature.ctime - changed) < CLOCK_TICK_NS:
                     renamed[name] = signature.inode
-                may_have_wal = entry.name in have_wal or entry.is_symlink()
-                yield name, _with_wal(signature, entry.path) if may_have_wal else signature
+                may_have_journal = entry.name in have_journal or entry.is_symlink()
+                yield name, _with_journal(signature, entry.path) if may_have_journal else signature
 
 
 def _leads_out(entry: "os.DirEntry[str]", top: Path) -> bool:
@@ -166,9 +167,9 @@ def selected_among(share: ShareFolder, skipped: Iterable[str]) -> list[str]:
     ]
 
 
-def _with_wal(database: Signature, path: str) -> Signature:
-    try:
-        # The WAL is next to the real file, not next to a symlink to it.
-        return database.with_wal(Signature.of(Path(f"{os.path.realpath(path)}-wal").stat()))
-    except OSError:
-        return database
+def _with_journal(database: Signature, path: str) -> Signature:
+    real = os.path.realpath(path)  # Journals are next to the real file, not next to a symlink to it.
+    for suffix in _JOURNALS:
+        with suppress(OSError):
+            return database.with_wal(Signature.of(Path(f"{real}{suffix}").stat()))
+    return database

@@ -58,6 +58,7 @@ class Method(Enum):
     ALL_CHUNKS = auto()  # Read everything; write the chunks that differ.
     FULL_COPY = auto()
     LOCKED_COMPARISON = auto()  # Make a full copy, then correct it while writers are blocked.
+    ROLLED_BACK_COPY = auto()  # Make a full copy, then undo the open transaction in it.
     NO_ROOM = auto()
 
 
@@ -76,6 +77,7 @@ class Situation:
     misses: int
     failures: int
     elapsed: float
+    in_transaction: bool = False  # One transaction with a rollback journal has outlasted them all.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +100,9 @@ def choose_attempt(situation: Situation) -> Attempt | None:
         tracking = Tracking.NONE  # It is small enough for a locked comparison.
     locking = _weakest_locks(situation, tracking)
     method = _cheapest_method(situation, blocks_writers=locking.blocks_writers)
+    if method is Method.LOCKED_COMPARISON and situation.in_transaction and not situation.wal_mode:
+        locking = Locking(LockOut.NOTHING, is_last_resort=True)  # The writer would not give up its lock.
+        method = unlocked_method = Method.ROLLED_BACK_COPY
     return Attempt(tracking=tracking, locking=locking, method=method, unlocked_method=unlocked_method)
 
 

@@ -11,6 +11,7 @@ WAL in place instead (`state.py`). Writers are therefore normally not blocked:
 |---|---|
 | WAL mode, in use | a read lock in the `-shm`: checkpoints wait; commits and closing do not |
 | WAL mode, closed; rollback mode | no lock: `stat` before and after, and retry if it was written |
+| rollback mode, in a long transaction | it need not be: our copy is rolled back (`journal.py`) |
 
 A write does not void the copy of a database whose changed pages are tracked: the next attempt reads only
 those (`changes.py`). Its first attempt therefore takes no lock, and later ones release theirs when a program
@@ -48,6 +49,7 @@ from ringgossip.storage.files.disk import NoRoom, Signature, copy_range, read_at
 from ringgossip.storage.snapshots import wal
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import PassVoided
+from ringgossip.storage.snapshots.journal import open_transaction
 from ringgossip.storage.snapshots.locks import (
     CHECKPOINTER,
     NO_CHECKPOINT,
@@ -138,6 +140,17 @@ def _name_at(process: int, wanted: os.stat_result) -> Path | None:
     return None
 
 
+def _may_be_half_written(database: Path, fd: int) -> bool:
+    """Return whether a writer in rollback mode may have put part of a transaction into the main file."""
+    writer = lock_owner(fd, SHARED)
+    if writer is None:
+        return False
+    with suppress(OSError), Path(f"{database}-journal").open("rb", buffering=0) as journal:
+        # With `journal_mode=OFF` or `MEMORY`, the file is a leftover.
+        return any(journal.read(1)) or _name_at(writer, os.fstat(journal.fileno())) is None
+    return True
+
+
 def fingerprint(source: Path) -> bytes:
     """Return 32 bytes that change with every commit to the database, even within one mtime tick.
 
@@ -166,7 +179,8 @@ def fingerprint(source: Path) -> bytes:
                 parts.append(found.st_mtime_ns)
         except OSError:
             parts.append(None)
-    return hash_bytes(repr(parts).encode())
+    # The last step of a commit changes only the rollback journal.
+    return hash_bytes(repr(parts).encode() + open_transaction(source))
 
 
 def copy_database(
@@ -250,6 +264,7 @@ class _Copying:
         self._open_index = open_index
         self._earlier_misses = 0 if tracker is None else tracker.misses
         self._waited = 0.0
+        self._transaction = open_transaction(source)
 
     def run(self) -> Copied:
         started = time.monotonic()
@@ -284,7 +299,11 @@ class _Copying:
             misses=0 if self._tracker is None else self._tracker.misses - self._earlier_misses,
             failures=failures,
             elapsed=elapsed,
+            in_transaction=self._is_same_transaction(),
         )
+
+    def _is_same_transaction(self) -> bool:
+        return bool(self._transaction) and open_transaction(self._source) == self._transaction
 
     def _tracking(self) -> Tracking:
         gathering = self._gathering
@@ -297,6 +316,8 @@ class _Copying:
 
     def _attempt(self, wal_mode: bool, attempt: Attempt) -> Copied:
         """Try once; raise `Again` if a writer interferes."""
+        if attempt.method is Method.ROLLED_BACK_COPY:
+            return self._copy_and_roll_back()
         locking = attempt.locking
         suffix = "-wal" if wal_mode else "-journal"
         journal = Path(f"{self._destination}{suffix}")
@@ -328,6 +349,25 @@ class _Copying:
             gathered=method in (Method.CHANGED_PAGES, Method.ALL_CHUNKS),
             waited=self._waited,
         )
+
+    def _copy_and_roll_back(self) -> Copied:
+        def check(*_progress: int) -> None:
+            if not self._is_same_transaction():
+                raise Again("is written continuously by other programs")
+
+        self._prepare(Method.ROLLED_BACK_COPY)
+        if self._tracker is not None:
+            self._tracker.begin(None)
+        journal = Path(f"{self._destination}-journal")
+        try:
+            with _opened(self._source) as file:
+                _copy_main(file.fileno(), self._destination, check)
+            _copy_journal(Path(f"{self._source}-journal"), journal)
+            check()
+            recover(self._source, self._destination, None)
+        finally:
+            journal.unlink(missing_ok=True)
+        return Copied(journal_mode="rollback", writer_stall=0.0, waited=self._waited)
 
     def _prepare(self, method: Method) -> None:
         """Do the part of a method that comes before writers are locked out."""
@@ -373,8 +413,8 @@ class _Copying:
             # Only a tracked file is known to be on a local disk, with times from our clock.
             if tick or tracking is Tracking.NONE or age < STILL_SECONDS:
                 self._sleep(tick + STILL_SECONDS)
-            if not database.wal_mode and lock_owner(database.fd, SHARED) is not None:
-                raise Again("is locked by another program")  # It may have written part of a transaction.
+            if not database.wal_mode and _may_be_half_written(database.path, database.fd):
+                raise Again("is locked by another program")
         if tracking is not Tracking.FROM_NOW:
             database.check(0, 1)
         if self._tracker is not None:
