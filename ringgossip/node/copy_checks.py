@@ -85,5 +85,7 @@ class CopyChecks:
         if missing := await self._pools.copiers.call(compare):
             return missing
         # A table may hold the data of games without naming them.
-        has_own_rows = await self._pools.copiers.call(partial(has_rows_of_its_own, paths[0], paths[1:]))
+        has_own_rows = await self._pools.copiers.call(
+            partial(has_rows_of_its_own, paths[0], paths[1:], self.stop.is_set)
+        )
         return ("",) if has_own_rows else ()

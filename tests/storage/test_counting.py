@@ -10,6 +10,7 @@ import pytest
 from ringgossip.content.kinds.games import count_games
 from ringgossip.storage.snapshots.counting import GameCounter
 from ringgossip.storage.snapshots.roster import read_runs
+from ringgossip.storage.snapshots.row_counts import RowCounter
 
 PAGE = 512  # Small pages give the b-tree three levels.
 TABLE = "CREATE TABLE games(id INTEGER PRIMARY KEY, game_status, board_type, num_players, body)"
@@ -18,6 +19,7 @@ TABLE = "CREATE TABLE games(id INTEGER PRIMARY KEY, game_status, board_type, num
 class Games:
     def __init__(self, database, table=TABLE):
         self.database, self.counter, self.pages = database, GameCounter(), {}
+        self.rows = RowCounter()
         database.executescript(f"PRAGMA page_size={PAGE}; {table}")
         self.add(range(-1000, 3000))
 
@@ -29,7 +31,9 @@ class Games:
         """Compare the counts; return how many steps SQLite made for the counter."""
         image, steps = self.database.serialize(), []
         pages = {at // PAGE + 1: image[at : at + PAGE] for at in range(0, len(image), PAGE)}
-        self.counter.invalidate({number for number in pages if pages[number] != self.pages.get(number)})
+        changed = {number for number in pages if pages[number] != self.pages.get(number)}
+        self.counter.invalidate(changed)
+        self.rows.invalidate(changed)
         self.pages = pages
         self.database.set_progress_handler(lambda: steps.append(1), 10)
         counts, runs = self.counter.count(self.database, lambda number, length: pages[number][:length])
@@ -37,6 +41,18 @@ class Games:
         assert astuple(counts) == astuple(count_games(self.database))
         assert b"".join(runs) == b"".join(read_runs(self.database))
         return len(steps)
+
+    def check_rows(self, rowid):
+        """After `check`, compare the rows up to this one; return how many pages were read."""
+        reads = []
+
+        def read(number, length):
+            reads.append(number)
+            return self.pages[number][:length]
+
+        [expected] = self.database.execute("SELECT count(*) FROM games WHERE id <= ?", (rowid,)).fetchone()
+        assert self.rows.count_up_to(self.database, read, "games", rowid) == expected
+        return len(reads)
 
 
 @pytest.fixture
@@ -81,3 +97,14 @@ def test_counts_follow_random_edits(database, seed):
         else:
             database.execute(rng.choice(edits))
         games.check()
+        games.check_rows(first)
+        games.check_rows(2**63 - 1)
+
+
+def test_deleted_row_costs_only_the_pages_near_it(database):
+    games = Games(database)
+    games.check()
+    whole = games.check_rows(2999)
+    database.execute("DELETE FROM games WHERE id = 700")
+    games.check()
+    assert games.check_rows(2999) < whole / 10

@@ -323,11 +323,13 @@ def test_games_count_as_deleted_once_their_moves_are(helper: type[SnapshotHelper
     assert since == [0, 0, 1, 0]
 
 
-def snapshots_after(folder: Path, *scripts: str, others: int = 0) -> list[SnapshotTaken]:
+def snapshots_after(
+    folder: Path, *scripts: str, others: int = 0, using=SnapshotHelper
+) -> list[SnapshotTaken]:
     """Take a snapshot after each script, and in between one each of some other databases."""
     path = folder / "a.db"
     taken: list[SnapshotTaken] = []
-    with closing(SnapshotHelper()) as helper:
+    with closing(using()) as helper:
         for sequence, script in enumerate(scripts):
             run(path, script)
             earlier = taken[-1].sample if taken else b""
@@ -424,3 +426,21 @@ def test_rows_may_be_spread_over_an_older_and_a_newer_copy(tmp_path: Path) -> No
     older, middle, newer = (tmp_path / name for name in "012")
     assert has_rows_of_its_own(middle, [newer]) and has_rows_of_its_own(middle, [older])
     assert not has_rows_of_its_own(middle, [newer, older])
+
+
+@pytest.mark.parametrize("helper", [SnapshotHelper, Large])
+def test_each_deleted_row_beside_the_games_is_noticed(tmp_path: Path, helper: type[SnapshotHelper]) -> None:
+    changes = (f"{EPISODES} DELETE FROM episodes WHERE id = {row}" for row in (3, 0, 5, 103))
+    taken = snapshots_after(
+        tmp_path, f"PRAGMA journal_mode=WAL; {RESULTS} {EPISODES}", *changes, using=helper
+    )
+    assert [snapshot.deletion for snapshot in taken[1:]] == [(1, 1), (0, 0), (1, 0), (1, 4)]
+    assert has_rows_of_its_own(tmp_path / "0", [tmp_path / "1"])
+
+
+def test_replaced_rows_and_those_of_an_aborted_game_are_no_deletion(tmp_path: Path) -> None:
+    notes = "CREATE TABLE notes(name PRIMARY KEY, body);" + fill_sql("notes", "i, zeroblob(99)")
+    abort = "DELETE FROM games WHERE game_id = 3; DELETE FROM notes WHERE name = 3"
+    replace = "REPLACE INTO notes SELECT * FROM notes WHERE name IN ({})".format
+    taken = snapshots_after(tmp_path, PLAYING + notes, abort, replace("5, 200"), replace(6))
+    assert not any(snapshot.deletion.games for snapshot in taken)

@@ -24,7 +24,7 @@ from ringgossip.content.kinds.games import Queryable
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.protocol.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom, prefetch, write_at, write_changed
-from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
+from ringgossip.storage.snapshots.counting import ReadPage
 from ringgossip.storage.snapshots.damage import DamageCheck
 from ringgossip.storage.snapshots.reader import reading
 from ringgossip.storage.snapshots.state import CommittedState
@@ -56,7 +56,7 @@ class Gathering:
         base: bytes,
         chunk_size: int,
         examine: Callable[[Queryable, ReadPage], None],  # called with the state being copied
-        counter: GameCounter,  # is notified of the changed pages
+        invalidate: Callable[[set[int] | None], None],  # called before that, with the changed pages
         damage: DamageCheck,  # is shown the changed chunks
         commits: CommitReader,
         before: bytes,  # the last snapshot's chunk hashes, if any
@@ -70,7 +70,7 @@ class Gathering:
         self._base = base
         self._chunk_size = chunk_size
         self._examine = examine
-        self._counter = counter
+        self._invalidate = invalidate
         self._damage = damage
         self.commits = commits
         self.before = before
@@ -102,7 +102,7 @@ class Gathering:
         The result is one state only if the main file is not written meanwhile. `check(done, total)` may raise
         to abort the pass. An error of `examine` is raised only after the pass, because a write can cause it.
         """
-        self._counter.invalidate(pages)
+        self._invalidate(pages)
         self._damage.begin(state, pages or ())
         wanted = self._plan(state, target, pages)
         if wanted is None:

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from ringgossip.content.kinds.games import GameCounts, Queryable, add_counts, count_games
 from ringgossip.storage.snapshots.roster import Run, read_run, read_runs
 
-_INTERIOR, _LEAF = b"\x05", b"\x0d"  # the first byte of a table's pages
-_MAX_DEPTH: Final = 20  # SQLite's own limit
+INTERIOR, LEAF = b"\x05", b"\x0d"  # the first byte of a table's pages
+MAX_DEPTH: Final = 20  # SQLite's own limit
 _RUN: Final = 32  # leaves
 
 ReadPage = Callable[[int, int], bytes]  # (page number, maximum length) -> the start of that page
@@ -79,15 +79,14 @@ class GameCounter:
             return
         number, first, last = node
         page = read(number, 1 << 16)
-        if page[:1] != _INTERIOR or depth > _MAX_DEPTH or first > last:
+        if page[:1] != INTERIOR or depth > MAX_DEPTH or first > last:
             raise ValueError("not an interior page of a table")
-        cells = struct.unpack_from(f">{int.from_bytes(page[3:5])}H", page, 12)
-        children = array("I", [int.from_bytes(page[at : at + 4]) for at in (*cells, 8)])
-        has_leaves = read(children[0], 1) == _LEAF
+        cells, children = branches(page)
+        has_leaves = read(children[0], 1) == LEAF
         step = _RUN if has_leaves else 1
         runs = []
         for at in range(0, len(children), step):
-            end = _rowid(page, cells[at + step - 1] + 4) if at + step < len(children) else last
+            end = rowid_at(page, cells[at + step - 1] + 4) if at + step < len(children) else last
             child = (children[at], first, end)
             first = end + 1
             if has_leaves:
@@ -116,7 +115,13 @@ class GameCounter:
         return counted
 
 
-def _rowid(page: bytes, at: int) -> int:
+def branches(page: bytes) -> "tuple[Sequence[int], array[int]]":
+    """Return the offsets of an interior page's cells, and its children."""
+    cells = struct.unpack_from(f">{int.from_bytes(page[3:5])}H", page, 12)
+    return cells, array("I", [int.from_bytes(page[at : at + 4]) for at in (*cells, 8)])
+
+
+def rowid_at(page: bytes, at: int) -> int:
     """Decode SQLite's varint."""
     value = 0
     for byte in page[at : at + 8]:

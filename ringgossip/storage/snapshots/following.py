@@ -17,6 +17,7 @@ from ringgossip.storage.snapshots.helper import FOLLOWER_THREAD, FullPass
 from ringgossip.storage.snapshots.holding import HEARTBEAT_SECONDS, Hold
 from ringgossip.storage.snapshots.reader import can_read
 from ringgossip.storage.snapshots.roster import Roster
+from ringgossip.storage.snapshots.row_counts import RowCounter
 from ringgossip.storage.snapshots.samples import Continuity
 from ringgossip.storage.snapshots.tracking import WalTracker
 from ringgossip.storage.snapshots.wal import CommitReader
@@ -44,6 +45,7 @@ class Followed:
         self.path = path
         self.tracker = WalTracker(path)
         self.counter = GameCounter()
+        self.rows = RowCounter()
         self.damage = DamageCheck()
         # The finished games, and those of them that have moves. Neither depends on the WAL.
         self.roster, self.played = _displaced.get(path) or (Roster(), Roster())
@@ -69,6 +71,11 @@ class Followed:
             self.tracker.catch_up(index)
         finally:
             os.close(index)
+
+    def invalidate(self, changed: set[int] | None) -> None:
+        """Forget the counts that depend on these pages; with None, all."""
+        self.counter.invalidate(changed)
+        self.rows.invalidate(changed)
 
     def finish(self, hashes: bytes, chunk_size: int, sample: bytes, started: float) -> None:
         """Make a finished snapshot the reference for the next one."""

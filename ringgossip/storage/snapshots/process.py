@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO, NamedTuple
@@ -45,8 +45,10 @@ from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.roster import Run, Summary, read_played, read_runs, summarise
+from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
     Sample,
+    add_census,
     deleted_rows,
     emptied_games,
     file_identity,
@@ -106,6 +108,11 @@ class _Examiner:
         self._file = file_identity(known.path)
 
     def examine(self, database: Queryable, read: ReadPage | None = None) -> None:
+        if read is None:
+            self._known.invalidate(None)
+            count = cache(partial(count_up_to, database))
+        else:
+            count = cache(partial(self._known.rows.count_up_to, database, read))
         self.counts, runs = _count(self._known.path, database, self._known.counter, read)
         sample = take_sample(database, self._file)
         self.rows = (sample.largest_table or Sample()).rows
@@ -121,7 +128,8 @@ class _Examiner:
             self._emptied = emptied_games(database, earlier)
             # Up to 0.5.0, a version has only its sample to compare with.
             self._lost_unsummarised = earlier.finished is None and lacks_sampled_game(database, earlier)
-            self._deleted_rows = deleted_rows(database, earlier, sample, self._sequence, continuity)
+            self._deleted_rows = deleted_rows(database, earlier, sample, self._sequence, continuity, count)
+        add_census(sample, count)
         self.sample = sample.pack()
 
     def find_played(self, copy: Path) -> None:
@@ -196,7 +204,7 @@ def take_snapshot(
             base=base,
             chunk_size=chunk_size,
             examine=examiner.examine,
-            counter=known.counter,
+            invalidate=known.invalidate,
             damage=known.damage,
             commits=known.commits,
             before=before,
@@ -361,7 +369,6 @@ def _count(source: Path, database: Queryable, counter: GameCounter, read: ReadPa
     try:
         if read is not None:
             return counter.count(database, read)
-        counter.invalidate(None)
         return count_whole(database)
     except sqlite3.Error as problem:
         _refuse_damaged(source, problem)

@@ -16,7 +16,8 @@ The *payload* is the columns whose values are long, and differ in all sampled ro
 
 Every query is an index lookup, so the cost does not depend on the size of the database. Without a
 table `games`, the same file continues the database, and so does another that has all sampled rows.
-Without `game_moves`, any large table may hold the data of the games: see `deleted_rows`.
+Without `game_moves`, any large table may hold the data of the games: see `deleted_rows`. Its rows are
+also counted (`row_counts.py`), which finds deletions between the sampled ones.
 """
 
 import contextlib
@@ -24,11 +25,11 @@ import fcntl
 import math
 import os
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum, IntEnum, auto
 from itertools import chain, pairwise
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -51,6 +52,8 @@ _MAX_KEY_BYTES: Final = 1024
 # Short rows can be equal by chance. Of the sampled ids that still exist, this share must be the same games.
 _MIN_SAME: Final = 0.25
 _GET_GENERATION: Final = 0x80087601  # FS_IOC_GETVERSION of linux/fs.h; `lsattr -v` prints this number
+
+CountUpTo = Callable[[str, int], int]  # (table, rowid) -> the rows up to that one
 
 
 class Continuity(IntEnum):
@@ -78,6 +81,12 @@ class _Game(msgspec.Struct, array_like=True):
     long_values: list[int] = []  # their positions in `values`
 
 
+class _Census(NamedTuple):
+    up_to: int  # a rowid
+    rows: int
+    kept_rows: int  # those of them up to `Sample.kept_up_to`
+
+
 class Sample(msgspec.Struct, array_like=True):
     """A few games of one version. Stored in the index: append new fields, with defaults."""
 
@@ -95,6 +104,8 @@ class Sample(msgspec.Struct, array_like=True):
     kept_up_to: int | None = None  # the last rowid of the version that holders keep for deleted rows
     row_bytes: int = 1  # an estimate
     others: "list[Sample]" = []  # with `games` but without `game_moves`: a sample of each other table
+    census: _Census | None = None  # of a large table, or of `games` beside one
+    moves_rows: bool = False  # A row was seen to get a new rowid, as with `INSERT OR REPLACE`.
 
     @property
     def rows(self) -> int:
@@ -211,8 +222,25 @@ def emptied_games(database: Queryable, earlier: Sample) -> Run:
     return found
 
 
+def add_census(sample: Sample, count: CountUpTo) -> None:
+    """Count the rows of the large tables, for `deleted_rows` of the next version."""
+    tables = sample.large_tables
+    for table in [sample, *tables] if tables else []:
+        if table.rowids is None:
+            continue
+        may_be_aborted = _NEWEST if sample.others and table is not sample else 0
+        up_to = table.rowids[1] - may_be_aborted
+        with contextlib.suppress(sqlite3.Error):
+            table.census = _take_census(table, up_to, count)
+
+
 def deleted_rows(
-    database: Queryable, earlier: Sample, sample: Sample, sequence: int, continuity: Continuity
+    database: Queryable,
+    earlier: Sample,
+    sample: Sample,
+    sequence: int,
+    continuity: Continuity,
+    count: CountUpTo,
 ) -> Deletion:
     """Estimate what the large tables have lost since version `sequence`, and update `sample`.
 
@@ -225,19 +253,25 @@ def deleted_rows(
     games = (earlier.finished.games if earlier.finished else 0) or largest.rows
     later = {table.table: table for table in sample.tables or sample.others}
     went_with_games = lacks_sampled_game(database, earlier)
+    # The roster decides about rows that went with their game, which may have been aborted.
+    trusts_counts = not went_with_games and not _fewer_rows(earlier, sample, count)[0]
     found = NO_DELETION
     for before in tables:
         is_lost = _lost_rows(database, before, continuity)
         if earlier.others and not any(is_lost[_NEWEST:]):
             is_lost = []  # The newest rows may be those of an aborted game.
         after = later.get(before.table, Sample())
-        rows, since = _deleted_from(before, after, is_lost, sequence, only_window=went_with_games)
+        deletion = _deleted_from(before, after, is_lost, sequence, only_window=went_with_games)
+        after.moves_rows = before.moves_rows
+        if trusts_counts:
+            deletion = deletion.combined(_counted_deletion(database, earlier, before, after, sequence, count))
+        rows, since = deletion
         found = found.combined(Deletion(math.ceil(games * rows * before.row_bytes / largest.size), since))
     return found
 
 
-def has_rows_of_its_own(old: Path, others: Sequence[Path]) -> bool:
-    """Return whether a sampled row of a large table is in no other copy. Raises `sqlite3.Error`."""
+def has_rows_of_its_own(old: Path, others: Sequence[Path], stop: Callable[[], bool] = lambda: False) -> bool:
+    """Return whether a key or sampled row of a large table is in no other copy. Raises `sqlite3.Error`."""
     with open_copy(old) as database:
         tables = take_sample(database, "").large_tables
     by_copy = []
@@ -245,7 +279,9 @@ def has_rows_of_its_own(old: Path, others: Sequence[Path]) -> bool:
         with open_copy(other) as database:
             by_table = [_lost_rows(database, table, Continuity.SAME_FILE) for table in tables]
         by_copy.append(chain.from_iterable(by_table))
-    return any(map(all, zip(*by_copy, strict=True)))
+    if any(map(all, zip(*by_copy, strict=True))):
+        return True
+    return any(_has_key_of_its_own(old, table, others, stop) for table in tables)
 
 
 def overlap(database: sqlite3.Connection, sample: Sample) -> Overlap:
@@ -430,6 +466,64 @@ def _deleted_from(
     return Deletion(oldest_deleted if is_window else lost, sequence)
 
 
+def _take_census(table: Sample, up_to: int, count: CountUpTo) -> _Census:
+    kept = 0 if table.kept_up_to is None else count(table.table, min(table.kept_up_to, up_to))
+    return _Census(up_to, count(table.table, up_to), kept)
+
+
+def _fewer_rows(before: Sample, after: Sample, count: CountUpTo) -> tuple[int, int]:
+    """Return how many of a table's counted rowids are gone, and how many of those holders keep already."""
+    then = before.census
+    if then is not None and after.rowids is not None and after.table == before.table:
+        with contextlib.suppress(sqlite3.Error):
+            now = _take_census(before, then.up_to, count)
+            return max(0, then.rows - now.rows), then.kept_rows - now.kept_rows
+    return 0, 0
+
+
+def _counted_deletion(
+    database: Queryable, earlier: Sample, before: Sample, after: Sample, sequence: int, count: CountUpTo
+) -> Deletion:
+    """Return the rows that the table `before` of `earlier` has lost by its census, and update `after`."""
+    gone, kept = _fewer_rows(before, after, count)
+    if not gone or before.census is None or before.rowids is None or after.rowids is None:
+        return NO_DELETION
+    last = before.rowids[1]
+    lost = gone
+    if earlier.others:
+        lost -= max(0, before.census.up_to - after.rowids[1])  # Its end may have been an aborted game.
+    after.moves_rows = before.moves_rows or _has_moved_row(database, before, last)
+    is_listed = earlier.played is not None and earlier.listed_table == before.table  # by key, which is exact
+    if after.moves_rows or is_listed:
+        lost -= max(0, after.rowids[1] - last)  # Each new rowid may be that of an old row.
+    if lost <= 0:
+        return NO_DELETION
+    if gone == kept:
+        return Deletion(lost, 0)  # The record keeps the sequence that it has.
+    after.kept_up_to = min(last, after.rowids[1])
+    return Deletion(lost, sequence)
+
+
+def _has_moved_row(database: Queryable, table: Sample, last: int) -> bool:
+    query = f"SELECT 1 FROM {quoted(table.table)} AS t WHERE {_by_key(table)} AND t._rowid_ > ?"
+    with contextlib.suppress(sqlite3.Error):
+        return any(database.execute(query, (*row.key, last)).fetchone() for row in table.games or ())
+    return False
+
+
+def _has_key_of_its_own(old: Path, table: Sample, others: Sequence[Path], stop: Callable[[], bool]) -> bool:
+    name = quoted(table.table)
+    same_key = " AND ".join(f"twin.{quoted(column)} IS {_column(column)}" for column in table.key)
+    query = f"SELECT 1 FROM main.{name} AS t WHERE true"
+    with open_copy(old) as database:
+        database.set_progress_handler(stop, 100_000)
+        for number, other in enumerate(others[-database.getlimit(sqlite3.SQLITE_LIMIT_ATTACHED) :]):
+            database.execute(f"ATTACH ? AS other{number}", (f"{uri_of(other)}?mode=ro&immutable=1",))
+            if database.execute(f"PRAGMA other{number}.table_info({name})").fetchall():
+                query += f" AND NOT EXISTS (SELECT 1 FROM other{number}.{name} AS twin WHERE {same_key})"
+        return database.execute(f"{query} LIMIT 1").fetchone() is not None
+
+
 def _has_rows(database: Queryable, file: str, earlier: Sample) -> bool:
     """Return whether every row that was sampled from a database without games is still there."""
     with contextlib.suppress(sqlite3.Error, UnicodeError):
@@ -508,8 +602,7 @@ def _is_same(database: Queryable, sample: Sample, game: _Game, file: str) -> boo
 
 def _row(database: Queryable, sample: Sample, key: Sequence[Any]) -> tuple[Any, ...] | None:
     values = ", ".join(map(_tail, sample.columns))
-    where = " AND ".join(f"{_column(name)} = ?" for name in sample.key)
-    query = f"SELECT {values} FROM {quoted(sample.table)} AS t WHERE {where} LIMIT 1"
+    query = f"SELECT {values} FROM {quoted(sample.table)} AS t WHERE {_by_key(sample)} LIMIT 1"
     rows: list[tuple[Any, ...]] = database.execute(query, key).fetchall()
     return rows[0] if rows else None
 
@@ -519,6 +612,10 @@ def _moves(database: Queryable, sample: Sample, game: Any, last: int) -> list[tu
     query = f"""SELECT t.move_number, {_tail("move_json")} FROM game_moves AS t
                 WHERE {_column(sample.link)} = ? AND t.move_number <= ? ORDER BY 1 DESC LIMIT {_MOVES}"""
     return list(database.execute(query, (game, last)))
+
+
+def _by_key(sample: Sample) -> str:
+    return " AND ".join(f"{_column(name)} = ?" for name in sample.key)
 
 
 def _column(name: str) -> str:
