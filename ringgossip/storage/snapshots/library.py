@@ -14,6 +14,9 @@ from collections.abc import Iterator, Sequence
 from ctypes import byref, c_char_p, c_double, c_int64, c_void_p
 from typing import Any, Final
 
+from ringgossip._base.bounded import put_newest
+
+_MAX_RESULTS: Final = 256
 _SYSTEM_LIBRARIES: Final = ("libsqlite3.so.0", "libsqlite3.dylib")
 _MIN_VERSION: Final = (3, 37)  # An older library cannot parse STRICT tables, which Python's own may.
 _OPEN_READONLY, _OPEN_URI = 0x1, 0x40
@@ -58,10 +61,11 @@ class Rows:
 
 
 class LibraryConnection:
-    """A read-only connection, with the values and errors of `sqlite3.Connection`."""
+    """A short-lived connection to an immutable database, with the values and errors of `sqlite3`."""
 
     def __init__(self, library: ctypes.CDLL, uri: bytes, vfs: bytes | None) -> None:
         self._library = library
+        self._results: dict[tuple[str, str], list[tuple[Any, ...]]] = {}
         self._handle = c_void_p()
         try:
             self._check(library.sqlite3_open_v2(uri, byref(self._handle), _OPEN_READONLY | _OPEN_URI, vfs))
@@ -70,7 +74,13 @@ class LibraryConnection:
             raise
 
     def execute(self, query: str, parameters: Sequence[Any] = (), /) -> Rows:
-        """Run a query to its end."""
+        """Run a query to its end. Each value takes several foreign calls, so recent results are reused."""
+        key = query, repr(tuple(parameters))  # 1 and 1.0 are equal only in Python.
+        if key not in self._results:
+            put_newest(self._results, key, self._run(query, parameters), _MAX_RESULTS)
+        return Rows(self._results[key])
+
+    def _run(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
         library = self._library
         statement = c_void_p()
         self._check(library.sqlite3_prepare_v2(self._handle, query.encode(), -1, byref(statement), None))
@@ -82,7 +92,7 @@ class LibraryConnection:
                 code = library.sqlite3_step(statement)
                 if code != sqlite3.SQLITE_ROW:
                     self._check(code)
-                    return Rows(rows)
+                    return rows
                 columns = range(library.sqlite3_column_count(statement))
                 rows.append(tuple(self._value(statement, column) for column in columns))
         finally:

@@ -103,11 +103,9 @@ class Roster:
             self._published = None  # So the next `published` fills the roster.
             has_all = summarise(runs, before.games) == before and not emptied
             return NO_DELETION if has_all else Deletion(1, sequence)
-        missing = self._outside(runs)
-        for run in runs:
-            if run not in self._since:
-                for game in _ids(run):
-                    missing.pop(game, None)
+        moved = self._outside(runs)
+        present = _ids(b"".join(run for run in runs if run not in self._since))
+        missing = {game: moved[game] for game in set(moved).difference(present)}
         for game in _ids(emptied):
             missing[game] = self._first_version(game) or sequence
         return Deletion(len(missing), max(missing.values(), default=0))

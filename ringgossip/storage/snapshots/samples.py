@@ -27,6 +27,7 @@ import os
 import sqlite3
 from collections.abc import Callable, Sequence
 from enum import Enum, IntEnum, auto
+from functools import lru_cache
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -594,7 +595,8 @@ def _is_same(database: Queryable, sample: Sample, game: _Game, file: str) -> boo
     if row is None:
         return None
     if game.last_move is not None:
-        return _digest(_moves(database, sample, game.key[0], game.last_move)) == game.moves
+        ends = (2**63 - 1, game.last_move)  # The new sample has usually made the first query already.
+        return any(_digest(_moves(database, sample, game.key[0], last)) == game.moves for last in ends)
     if game.in_progress and sample.file in (file, ""):
         return True
     return all(then in (None, _digest(now)) for then, now in zip(game.values, row, strict=True))
@@ -623,6 +625,7 @@ def _column(name: str) -> str:
     return f"t.{quoted(name)}"
 
 
+@lru_cache(maxsize=1024)
 def _tail(column: str) -> str:
     """Return SQL for the end of a value, as bytes: a value may be huge, or invalid UTF-8."""
     return f"substr(CAST({_column(column)} AS BLOB), -4096)"
