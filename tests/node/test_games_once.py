@@ -195,3 +195,34 @@ async def test_renamed_file_with_a_banner_is_delivered_once(trainer, player, fil
         await until_async(delivered)
         play(file.rename(file.with_stem("b")), range(20, 25))
         await until_async(lambda: delivered() == ["bob/b"] and games_at(alice) == [25])
+
+
+async def test_link_to_a_shared_file_is_left_out(trainer, player, file, delivered):
+    link = file.with_stem("latest")
+    link.symlink_to(file.name)
+    async with trainer as alice, player("bob", alice) as bob:
+        await until_async(delivered)
+        assert [found["path"] for found in bob.status()["shared"]["files"]] == [str(link)]
+        assert games_at(bob) == [20]
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("file", ["a.db"], indirect=True)
+async def test_database_that_is_renamed_while_open_keeps_arriving(trainer, player, file, delivered):
+    async with trainer as alice, player("bob", alice):
+        with closing(sqlite3.connect(file, isolation_level=None)) as writer:
+            writer.execute("insert into games(moves) values(20)")
+            await until_async(lambda: games_at(alice) == [21])
+            file.rename(file.with_stem("b"))
+            writer.execute("insert into games(moves) values(21)")
+            await until_async(lambda: delivered() == ["bob/b"])
+            writer.execute("insert into games(moves) values(22)")
+        await until_async(lambda: 23 in games_at(alice))
+
+
+@pytest.mark.parametrize("file", ["a.db"], indirect=True)
+async def test_wal_without_a_database_is_reported(trainer, player, file, delivered):
+    file.with_name("gone.db-wal").write_bytes(b"frames")
+    async with trainer as alice, player("bob", alice) as bob:
+        await until_async(delivered)
+        assert "gone.db-wal" in " ".join(bob.status()["warnings"])

@@ -6,7 +6,7 @@ A file that failed for a passing reason is retried after a pause. A refused file
 import math
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -27,6 +27,7 @@ from ringgossip.node.saves import Expectation, Stump
 from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
+from ringgossip.node.sharing.stray_wals import StrayWals
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
 from ringgossip.protocol.sharing.reading import Evidence, PassNotDue, Reading, Unfinished
 from ringgossip.protocol.sharing.records import ShareRecords
@@ -59,6 +60,7 @@ class Attempts:
     deliveries: Deliveries | None
     sidecars: Sidecars | None
     references: References | None
+    stray_wals: StrayWals = field(default_factory=StrayWals)
 
     async def publish(
         self,
@@ -87,6 +89,10 @@ class Attempts:
         if not files:
             return
         links = {name for name, path in real.items() if path != self.scanner.top / name}
+        wals = self.stray_wals.by_name  # This reference keeps them reachable until they are read.
+        for name in files.keys() & wals.keys():
+            seen = self.settling.seen[name]
+            seen.reading = seen.reading._replace(stray_wal=str(wals[name].path))
         batch = [
             self._publication(name, signature, after, signed, is_joint, is_link=name in links)
             for name, signature in files.items()

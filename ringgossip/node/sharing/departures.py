@@ -9,9 +9,8 @@ deleted one under a hidden name, and its folder could not be removed.
 If the file cannot be read safely, `status` names it, and a drain fails while it is where it was moved to.
 """
 
-import os
 import stat
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -26,42 +25,13 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.errors import ArtifactRefused
 from ringgossip.node.sharing.attempts import Attempts
+from ringgossip.node.sharing.held import Held, inode_at
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.problems import Problem, problem
-from ringgossip.storage.files.disk import open_inside
-from ringgossip.storage.files.openers import is_local
 
 _MAX_FILES: Final = 64  # Each takes up to two descriptors.
 _MAX_WARNINGS: Final = 20
 _WARNING_SECONDS: Final = 86400.0  # for a file that cannot come back
-
-
-class _Held:
-    """A file that stays reachable while this object lives. Dropping it may block, to free the space."""
-
-    _fd = -1
-
-    def __init__(self, top: Path, path: Path) -> None:
-        self._fd = open_inside(top, path, os.O_PATH | os.O_CLOEXEC)
-        self.path = Path(f"/proc/{os.getpid()}/fd/{self._fd}")  # The snapshot helper can open it too.
-        self._first = Signature.of(os.fstat(self._fd))
-        self.is_usable = is_local(self._fd) and _inode(self.path) == self.state().inode
-
-    def state(self) -> Signature:
-        """Return the file's signature, which a rename or a deletion alone does not change."""
-        state = Signature.of(os.fstat(self._fd))
-        return self._first if state.same_file(self._first) else state
-
-    def location(self) -> Path | None:
-        """Return where the file is now; None if it was deleted."""
-        with suppress(OSError):
-            path = self.path.readlink()
-            return path if _inode(path) == self.state().inode else None
-        return None
-
-    def __del__(self, close: Callable[[int], None] = os.close) -> None:
-        if self._fd >= 0:
-            close(self._fd)
 
 
 @dataclass(slots=True)
@@ -70,8 +40,8 @@ class _File:
 
     inode: int
     signature: Signature
-    main: _Held | None
-    wal: _Held | None
+    main: Held | None
+    wal: Held | None
     done: Signature | None = None  # `Seen.done`, from an attempt that still found the file
 
     def state(self) -> Signature:
@@ -110,10 +80,10 @@ class Departures:
         self._departures: list[_Departure] = []
         self._unpublished: dict[_Departure, float] = {}  # with the time of the failure
 
-    def scanned(self, found: Mapping[str, Signature]) -> None:
+    def scanned(self, found: dict[str, Signature]) -> None:
         """Note the files that have left, and hold those that have changed. Blocks."""
         changed = [name for name in found if found[name] != self._found.get(name)]
-        self._found = found
+        self._found = dict(found)
         for name, file in list(self._files.items()):
             seen = self._attempts.settling.seen.get(name)
             done = None if seen is None else seen.done
@@ -125,14 +95,23 @@ class Departures:
             if fate is _Fate.LEFT:
                 self._leaving.append(file)
                 self._departures.append(self._departure(name, file))
+            else:
+                self._note_stray_wal(name, file)
+        self._attempts.stray_wals.scanned(self._attempts.scanner.top, found)
         for name in reversed(nlargest(_MAX_FILES, changed, key=lambda name: found[name].mtime)):
             with suppress(OSError):
                 self._follow(name, found[name])
         self._unpublished = {
             departure: at
             for departure, at in self._unpublished.items()
-            if departure.location is None or _inode(departure.location) == departure.inode
+            if departure.location is None or inode_at(departure.location) == departure.inode
         }
+
+    def _note_stray_wal(self, name: str, file: _File) -> None:
+        is_reused = inode_at(self._folder / name) is not None
+        newest = None if is_reused else self._hold(self._folder / f"{name}-wal")
+        if file.main is not None and (wal := newest or file.wal) is not None:
+            self._attempts.stray_wals.renamed(file.main, wal, file.signature)
 
     def _follow(self, name: str, signature: Signature) -> None:
         path = self._folder / name
@@ -141,12 +120,13 @@ class Departures:
             inode = Signature.of(found).inode
             before = self._files.get(name)
             main = before.main if before is not None and before.inode == inode else self._hold(path)
-            file = _File(inode, signature, main, self._hold(Path(f"{path}-wal")))
+            wal = self._attempts.stray_wals.by_name.get(name) or self._hold(Path(f"{path}-wal"))
+            file = _File(inode, signature, main, wal)
             put_newest(self._files, name, file, _MAX_FILES)
 
-    def _hold(self, path: Path) -> _Held | None:
+    def _hold(self, path: Path) -> Held | None:
         with suppress(OSError, ArtifactRefused, AttributeError):  # Only Linux has `O_PATH`.
-            held = _Held(self._folder, path)
+            held = Held(self._folder, path)
             return held if held.is_usable else None
         return None
 
@@ -155,11 +135,11 @@ class Departures:
         return deliveries is not None and deliveries.knows(self._attempts.scanner.top / name)
 
     def _fate(self, name: str, file: _File, changed: list[str]) -> _Fate:
-        if _inode(self._folder / name) == file.inode:
+        if inode_at(self._folder / name) == file.inode:
             return _Fate.STAYS
         if self._is_delivered(name):
             return _Fate.CONTINUED  # Its author publishes it.
-        if any(_inode(self._folder / other) == file.inode for other in changed):
+        if any(inode_at(self._folder / other) == file.inode for other in changed):
             return _Fate.CONTINUED  # See `renamed_games.py`.
         location = None if file.main is None else file.main.location()
         if location is not None:
@@ -182,7 +162,7 @@ class Departures:
             return departure._replace(obstacle="this disk or system cannot follow a file")
         location = file.main.location()
         departure = departure._replace(location=location)
-        if file.wal is None and _inode(self._folder / name) is None:
+        if file.wal is None and inode_at(self._folder / name) is None:
             file.wal = self._hold(self._folder / f"{name}-wal")  # It may have come after the last scan.
             departure = departure._replace(state=file.state())
         if file.wal is not None and _has_lost_wal(file.main, file.wal):
@@ -221,6 +201,7 @@ class Departures:
 
     def close(self) -> None:
         """Release all files."""
+        self._attempts.stray_wals.close()
         self._files, self._leaving, self._departures, self._found = {}, [], [], {}
 
     def stranded(self) -> list[Path]:
@@ -243,16 +224,10 @@ class Departures:
         )
 
 
-def _has_lost_wal(main: _Held, wal: _Held) -> bool:
+def _has_lost_wal(main: Held, wal: Held) -> bool:
     """Return whether the WAL may have commits that cannot be read with the main file."""
     if not wal.state().size:
         return False
     if wal.location() is not None:
         return wal.location() != Path(f"{main.location()}-wal")
     return wal.state().mtime > main.state().mtime  # SQLite checkpoints before it deletes a WAL.
-
-
-def _inode(path: Path) -> int | None:
-    with suppress(OSError):
-        return Signature.of(path.stat()).inode
-    return None

@@ -19,7 +19,7 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.forms import read_form
-from ringgossip.node.sharing.scanning import scan_folder
+from ringgossip.node.sharing.scanning import OddGames, scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.protocol.sharing.early import Form, is_candidate
@@ -47,7 +47,7 @@ class Scanner(Marks):
         self._live = KINDS[share.kind].has_games
         self.folders = FoundFolders(share, self._is_delivered)
         self.left_out: dict[str, str] = {}  # empty folders and symlinks to folders, each with the reason
-        self.empty: list[str] = []  # files of games without a byte
+        self.odd = OddGames()
         self.active_folders: list[str] = []  # where models were last saved, the latest first
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
@@ -58,10 +58,9 @@ class Scanner(Marks):
         skipped: dict[str, str] = {}
         self.top = self._share.folder.resolve()
         self.left_out, take = {}, self.folders.take if self._share.has_folders else None
-        self.empty = []
-        scan = scan_folder(
-            self._share, self._renamed, skipped, self._is_delivered, take, self.left_out, self.empty
-        )
+        self.odd = OddGames()
+        odd = self.odd if self._live else None
+        scan = scan_folder(self._share, self._renamed, skipped, self._is_delivered, take, self.left_out, odd)
         found = {name: signature for name, signature in scan if not name.endswith(self._share.sidecars)}
         if not self._live:
             self._note_renames(found, known)

@@ -8,12 +8,14 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.record import is_jsonl_name
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
@@ -25,6 +27,15 @@ _MAX_LINKED_FOLDERS: Final = 100  # A link may lead to a whole data set.
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
 # to 10 ms. Timestamps this close together are taken to come from the same rename.
 CLOCK_TICK_NS: Final = 10_000_000
+
+
+@dataclass(slots=True)
+class OddGames:
+    """The names in a folder of games that need a decision."""
+
+    empty: list[str] = field(default_factory=list)
+    aliases: dict[str, str] = field(default_factory=dict)  # symlinks, each with its selected target
+    lone_wals: dict[str, Signature] = field(default_factory=dict)  # by the name of the missing database
 
 
 def reason(error: OSError | RuntimeError) -> str:
@@ -54,7 +65,7 @@ def scan_folder(
     is_delivered: Callable[[Path], bool] | None = None,
     take_whole: Callable[[Path, str, int], bool] | None = None,
     left_out: dict[str, str] | None = None,
-    empty: list[str] | None = None,
+    odd: OddGames | None = None,
 ) -> Iterator[tuple[str, Signature]]:
     """Yield (name, stat signature) for every matching file. Blocks.
 
@@ -62,7 +73,7 @@ def scan_folder(
     `skipped` for files and folders that should be published but cannot be. Raises `OSError` if the shared
     folder itself is unreadable. Symlinks that `deliver:` made are ignored. The scan does not enter a folder
     for which `take_whole(top, name, mtime of its parent)` is true. Matching folders that are empty or
-    symlinks go to `left_out`, and empty files of games to `empty`.
+    symlinks go to `left_out`, and what is unusual among games to `odd`.
     """
     top = share.folder.resolve(strict=True)
     selection = selection_of(share)
@@ -88,6 +99,9 @@ def scan_folder(
         if below and not entries and selection.matches(below):
             skip(below, EMPTY_FOLDER)
         have_journal = {entry.name.rpartition("-")[0] for entry in entries if entry.name.endswith(_JOURNALS)}
+        if odd is not None and have_journal:
+            missing = have_journal.difference(entry.name for entry in entries)
+            odd.lone_wals.update(_lone_wals(selection, top, (str(Path(below, name)) for name in missing)))
         for entry in entries:
             name = f"{below}/{entry.name}" if below else entry.name
             if selection.ignores(name):
@@ -108,9 +122,11 @@ def scan_folder(
             if why is not None:
                 skip(name, why)
             elif found is not None and not found.st_size and KINDS[share.kind].has_games:
-                if empty is not None:
-                    empty.append(name)
+                if odd is not None:
+                    odd.empty.append(name)
             elif found is not None:
+                if odd is not None and entry.is_symlink():
+                    odd.aliases.update(_alias(share, selection, top, name))
                 signature = Signature.of(found)
                 if renamed is None:
                     pass
@@ -122,6 +138,29 @@ def scan_folder(
                     renamed[name] = signature.inode
                 may_have_journal = entry.name in have_journal or entry.is_symlink()
                 yield name, _with_journal(signature, entry.path) if may_have_journal else signature
+
+
+def _alias(share: ShareFolder, selection: Selection, top: Path, link: str) -> Iterator[tuple[str, str]]:
+    """Yield a symlink with its target, if that is published under its own name."""
+    target = os.path.relpath(os.path.realpath(top / link), top)
+    if share.as_ or not selection.matches(target) or selection.ignores_any(target):
+        return
+    if not check_artifact_name(target) and is_jsonl_name(share.kind, target) == is_jsonl_name(
+        share.kind, link
+    ):
+        yield link, target
+
+
+def _lone_wals(selection: Selection, top: Path, missing: Iterable[str]) -> Iterator[tuple[str, Signature]]:
+    for name in sorted(missing):
+        with suppress(OSError):
+            wal = Signature.of((top / f"{name}-wal").stat())
+            if (
+                wal.size
+                and selection.matches(name)
+                and not any(map(selection.ignores, (name, f"{name}-wal")))
+            ):
+                yield name, wal
 
 
 def _leads_out(entry: "os.DirEntry[str]", top: Path) -> bool:

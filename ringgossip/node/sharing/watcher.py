@@ -141,6 +141,7 @@ class SharedFolder:
                 else:
                     self._complained, self._unreadable = False, list(skipped)
                 cooldown = (trio.current_time() - started) / _MAX_SCAN_DUTY
+                self._leave_out_aliases(found)
                 await self.departures.publish()
                 now = trio.current_time()
                 if self._ended() != ended:
@@ -159,7 +160,7 @@ class SharedFolder:
                     self._references.scanned()
                 if self._names is not None:
                     self._names.scanned(settling, nursery)
-                skipped.update(settling.skipped(MAX_SKIPPED) | self._truncated())
+                skipped.update(settling.skipped(MAX_SKIPPED) | self._truncated() | self._lone_wals())
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
                 left_out = islice({**settling.unfinished, **self.scanner.left_out}.items(), MAX_LISTED)
                 self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
@@ -182,11 +183,30 @@ class SharedFolder:
             if KINDS[self.share.kind].has_games and not self.share.as_:
                 self.departures.scanned(found)
 
+    def _leave_out_aliases(self, found: dict[str, Signature]) -> None:
+        """A link such as `latest.db` would double games. One that is listed may have readers, so it stays."""
+        for link, target in self.scanner.odd.aliases.items():
+            if self._names is None or self._names.records.listed(link) is None:
+                found.pop(link, None)
+                self.scanner.left_out[link] = f"it is a link to {target}, which travels under that name"
+
+    def _lone_wals(self) -> dict[str, str]:
+        """Return name -> reason for the WALs without a database that may have unpublished games."""
+        being_read = {wal.inode for wal in self.attempts.stray_wals.by_name.values()}
+        reasons = {}
+        for name, wal in islice(self.scanner.odd.lone_wals.items(), MAX_SKIPPED):
+            record = None if self._names is None else self._names.records.listed(name)
+            if wal.inode not in being_read and (record is None or record.life.modified_ns < wal.mtime):
+                reasons[f"{name}-wal"] = (
+                    "it may have the last games of a database that was renamed or deleted while it was open"
+                )
+        return reasons
+
     def _truncated(self) -> dict[str, str]:
         """Return name -> reason for the published databases that are empty now. Logs are rotated that way."""
         if self._names is None:
             return {}
-        records = filter(None, map(self._names.records.listed, self.scanner.empty[:MAX_SKIPPED]))
+        records = filter(None, map(self._names.records.listed, self.scanner.odd.empty[:MAX_SKIPPED]))
         return {
             record.name: f"it is empty now, unlike version {record.sequence}, which stays"
             for record in records

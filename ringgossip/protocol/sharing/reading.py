@@ -14,6 +14,7 @@ class Reading(NamedTuple):
     thorough: bool = False  # Trust neither samples nor file times.
     may_pass: bool = True  # If not, raise `PassNotDue` unless the followed pages of a database suffice.
     moved_to: str = ""  # where a file of games can be read that has left its path
+    stray_wal: str = ""  # where the WAL can be read that a renamed database has left behind
 
 
 AS_IT_IS: Final = Reading()

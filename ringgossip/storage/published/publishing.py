@@ -184,9 +184,7 @@ class Publishing:
         for waiting in displaced:
             self._release(waiting.place)
         place = taken.place
-        files = tuple(
-            _times_and_sizes(Path(reading.moved_to or path), place, taken.evidence is Evidence.SNAPSHOT)
-        )
+        files = tuple(_times_and_sizes(path, reading, place, taken.evidence is Evidence.SNAPSHOT))
         return Prepared(
             kind=kind,
             name=name,
@@ -589,7 +587,7 @@ class Publishing:
         location = _locate_inside(inside, path)
         readable = Path(reading.moved_to or path)
         fingerprint = self.live.helper.fingerprint(readable)
-        known = self._known(rules, path, fingerprint)
+        known = None if reading.stray_wal else self._known(rules, path, fingerprint)
         last = self.holdings.index.read(partial(tables.last_published, kind=rules.name, name=name))
         earlier = b"" if last is None or not rules.has_games else self._sample_of(last)
         # Other content than the last version's must be compared with it, which takes a snapshot.
@@ -612,6 +610,7 @@ class Publishing:
         root = None if before is None else before.root
         write = partial(self.live.helper.snapshot, readable, earlier=earlier, may_pass=reading.may_pass)
         write = partial(write, version=(name, 0 if last is None else last.sequence))
+        write = partial(write, stray_wal=reading.stray_wal)
         snapshot = self.live.take(
             (rules.name, name),
             None if reading.moved_to else path,
@@ -884,14 +883,15 @@ def _whole_size(path: Path) -> int:
         raise _unreadable(path, problem) from None
 
 
-def _times_and_sizes(path: Path, place: Place, live: bool) -> list[tuple[int, int]]:
+def _times_and_sizes(path: Path, reading: Reading, place: Place, live: bool) -> list[tuple[int, int]]:
     """Return (mtime, size) of a source: of each file of a folder, or of a database and its WAL."""
     if place.listing is not None:
         files = [f"{path}/{entry.path}" for entry in place.listing.entries if entry.is_file]
     elif place.kind is PlaceKind.USER:
         return [(place.signature.mtime, place.size)]
     else:
-        files = [str(path), f"{path.resolve()}-wal"] if live else [str(path)]
+        path = Path(reading.moved_to or path)
+        files = [str(path), reading.stray_wal or f"{path.resolve()}-wal"] if live else [str(path)]
     states = []
     for file in files:
         with contextlib.suppress(OSError):

@@ -180,6 +180,7 @@ class SnapshotHelper:
         room: int | None = None,
         overlay: bool = False,
         may_pass: bool = True,
+        stray_wal: str = "",
     ) -> SnapshotTaken:
         """Write one committed state of `source` to `destination`, and sync it.
 
@@ -190,7 +191,8 @@ class SnapshotHelper:
         `version` is the name and sequence of that version.
         With `overlay`, the result may omit any chunk that the source's main file has. With `room`, a full
         copy is never made, and `NoRoom` is raised rather than writing more than that many bytes. Without
-        `may_pass`, `PassNotDue` is raised rather than reading all of a large database.
+        `may_pass`, `PassNotDue` is raised rather than reading all of a large database. A `stray_wal` is read
+        instead of the WAL beside `source`, which takes a full copy.
 
         The caller syncs the folder. Nothing is left at `destination` if this raises `ArtifactRefused` (not a
         database, damaged, unreadable), `SnapshotPostponed` (locked, or a writer would be blocked for more
@@ -209,7 +211,8 @@ class SnapshotHelper:
             "room": room,
             "overlay": overlay,
             "may_pass": may_pass,
-            "hold": self._holds(source),
+            "stray_wal": stray_wal,
+            "hold": self._holds(source) and not stray_wal,
             "earlier": earlier.hex(),
             "version": version,
         }

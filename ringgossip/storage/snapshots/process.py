@@ -179,6 +179,7 @@ def take_snapshot(
     overlay: bool = False,
     may_pass: bool = True,
     version: tuple[str, int] = ("", 0),
+    stray_wal: str = "",
 ) -> Answer:
     """Write one committed state of `source` to `destination`, sync it, and return its description.
 
@@ -193,12 +194,14 @@ def take_snapshot(
         known.acquire()
     target = Path(destination)
     examiner = _Examiner(known, bytes.fromhex(earlier), version)
+    if stray_wal and room is not None:
+        raise NoRoom(f"no room for a snapshot of {path}: free as much space as it takes")
     _reserve(path, target, renewed, room)
 
     # SQLite's integrity check needs a full file, so a small database is copied in full if that is allowed.
     is_large = path.stat().st_size > check_up_to
     gathering = None
-    if is_large or base or there or overlay or room is not None:
+    if not stray_wal and (is_large or base or there or overlay or room is not None):
         before = known.hashes if known.chunk_size == chunk_size else b""
         gathering = Gathering(
             base=base,
@@ -221,7 +224,7 @@ def take_snapshot(
     try:
         with _synced(target):
             copied = copy_database(
-                path, target, max_stall, lock_timeout, gathering, known.tracker, known.open_index
+                path, target, max_stall, lock_timeout, gathering, known.tracker, known.open_index, stray_wal
             )
             if gathering is not None and copied.gathered:
                 written = _finish_gathered(path, target, gathering, check_up_to, overlay)
@@ -236,6 +239,8 @@ def take_snapshot(
         raise
 
     known.finish(written.hashes, chunk_size, examiner.sample, started)
+    if stray_wal:
+        known.tracker.miss()  # It knows nothing of the pages in that WAL.
     note = written.check_note
     if is_large and known.tracker.unwatched:
         reason = known.tracker.unwatched.strerror

@@ -191,10 +191,12 @@ def copy_database(
     gathering: Gathering | None = None,
     tracker: WalTracker | None = None,
     open_index: Callable[[], int] | None = None,
+    stray_wal: str = "",
 ) -> Copied:
     """Fill `destination` with one committed state of `source`, a path from `real_path`.
 
     With `gathering`, copy only the changed chunks where possible. `open_index` opens the `-shm`.
+    A full copy takes a `stray_wal` instead of the WAL beside `source`.
 
     Raises `ArtifactRefused` if the source is not a complete database, `SnapshotPostponed` if a writer would
     be blocked for more than `max_stall` seconds or blocks us for more than `lock_timeout`, and `StoreError`
@@ -208,6 +210,7 @@ def copy_database(
         gathering=gathering,
         tracker=tracker,
         open_index=open_index or (lambda: os.open(f"{source}-shm", os.O_RDONLY | os.O_CLOEXEC)),
+        wal_path=Path(stray_wal or f"{source}-wal"),
     ).run()
 
 
@@ -253,6 +256,7 @@ class _Copying:
         gathering: Gathering | None,
         tracker: WalTracker | None,
         open_index: Callable[[], int],
+        wal_path: Path,
     ) -> None:
         self._source = source
         self._size = source.stat().st_size
@@ -262,6 +266,7 @@ class _Copying:
         self._gathering = gathering
         self._tracker = tracker
         self._open_index = open_index
+        self._wal_path = wal_path
         self._earlier_misses = 0 if tracker is None else tracker.misses
         self._waited = 0.0
         self._transaction = open_transaction(source)
@@ -335,7 +340,8 @@ class _Copying:
                     case Method.ALL_CHUNKS:
                         self._gather(held, database, None)
                     case _:
-                        needs_recovery = _copy_journal(Path(f"{self._source}{suffix}"), journal)
+                        original = self._wal_path if wal_mode else Path(f"{self._source}-journal")
+                        needs_recovery = _copy_journal(original, journal)
                         _copy_main(database.fd, self._destination, database.check)
                 locked_for = time.monotonic() - database.opened_at if database.is_locked else 0.0
                 database.require_unchanged()
@@ -640,7 +646,7 @@ def _copy_journal(side: Path, copy: Path) -> bool:
                     return False
                 os.ftruncate(writing.fileno(), 0)
                 length = os.fstat(file.fileno()).st_size
-                if side.name.endswith("-wal"):
+                if copy.name.endswith("-wal"):
                     length = min(length, wal.Generation(file.fileno()).length_in_use())
                 copy_range(file.fileno(), 0, length, writing.fileno(), 0)
                 # A reset rewrites the header or truncates the file, so an equal header means one generation.

@@ -1,0 +1,45 @@
+"""Keep a user's file reachable after it is renamed or deleted, by an `O_PATH` descriptor (open(2))."""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from ringgossip._base.signature import Signature
+from ringgossip.storage.files.disk import open_inside
+from ringgossip.storage.files.openers import is_local
+
+
+class Held:
+    """A file that stays reachable while this object lives. Dropping it may block, to free the space."""
+
+    _fd = -1
+
+    def __init__(self, top: Path, path: Path) -> None:
+        self._fd = open_inside(top, path, os.O_PATH | os.O_CLOEXEC)
+        self.path = Path(f"/proc/{os.getpid()}/fd/{self._fd}")  # The snapshot helper can open it too.
+        self._first = Signature.of(os.fstat(self._fd))
+        self.inode = self._first.inode
+        self.is_usable = is_local(self._fd) and inode_at(self.path) == self.state().inode
+
+    def state(self) -> Signature:
+        """Return the file's signature, which a rename or a deletion alone does not change."""
+        state = Signature.of(os.fstat(self._fd))
+        return self._first if state.same_file(self._first) else state
+
+    def location(self) -> Path | None:
+        """Return where the file is now; None if it was deleted."""
+        with suppress(OSError):
+            path = self.path.readlink()
+            return path if inode_at(path) == self.state().inode else None
+        return None
+
+    def __del__(self, close: Callable[[int], None] = os.close) -> None:
+        if self._fd >= 0:
+            close(self._fd)
+
+
+def inode_at(path: Path) -> int | None:
+    with suppress(OSError):
+        return Signature.of(path.stat()).inode
+    return None

@@ -1,0 +1,89 @@
+"""Find the newest games of a database that was renamed within its shared folder while it was open.
+
+Its writer goes on with the WAL of the old name, and does not checkpoint that when it closes. A new database
+of the old name deletes it. So this *stray* WAL is held, and read with the renamed file for as long as nothing
+else can have written to either.
+
+Source: SQLite, "How To Corrupt An SQLite Database File", on unlinking or renaming a database in use.
+"""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.log import log
+from ringgossip._base.signature import Signature
+from ringgossip.node.sharing.held import Held
+
+_MAX_PAIRS: Final = 16  # Each takes two descriptors, and may keep the space of a deleted WAL.
+
+
+@dataclass(slots=True)
+class _Pair:
+    main: Held
+    wal: Held
+    main_mtime: int  # at the last scan
+
+
+class StrayWals:
+    """The renamed databases of one `share:` entry, each with the WAL that it has left behind."""
+
+    def __init__(self) -> None:
+        self._pairs: dict[int, _Pair] = {}  # by the database's inode
+        self.by_name: dict[str, Held] = {}  # the WALs that are newer than their databases
+
+    def renamed(self, main: Held, wal: Held, before: Signature) -> None:
+        """Note the rename of a database, which the scan before had found as `before`. Blocks."""
+        was_closed = wal.location() is None and not _is_ahead(wal, main)
+        if not was_closed:
+            put_newest(self._pairs, main.state().inode, _Pair(main, wal, before.mtime), _MAX_PAIRS)
+
+    def scanned(self, top: Path, found: dict[str, Signature]) -> None:
+        """Add each stray WAL to the signature of its database in `found`. Blocks."""
+        by_name = {}
+        for inode, pair in list(self._pairs.items()):
+            path = pair.main.location()
+            if path is None or not path.is_relative_to(top) or not _is_stray(pair, path):
+                del self._pairs[inode]
+                continue
+            pair.main_mtime = pair.main.state().mtime
+            name = str(path.relative_to(top))
+            if name in found and _is_ahead(pair.wal, pair.main):
+                found[name] = found[name].with_wal(pair.wal.state())
+                by_name[name] = pair.wal
+        for name in sorted(by_name.keys() - self.by_name.keys()):
+            log.warning(
+                "%s was renamed without its -wal file, so it may lack its last games. They are published "
+                "from that file; next time, close the database first",
+                top / name,
+            )
+        self.by_name = by_name
+
+    def close(self) -> None:
+        """Release all files."""
+        self._pairs, self.by_name = {}, {}
+
+
+def _is_stray(pair: _Pair, database: Path) -> bool:
+    """Return whether the WAL still belongs to this database, and SQLite would not find it."""
+    if pair.main.state().mtime < pair.main_mtime:
+        return False  # A backup was copied over it.
+    if _has_bytes(f"{database}-wal"):
+        return False  # The WAL has followed, or a second writer has its own.
+    wal = pair.wal.location()
+    # Another database of the old name would take the WAL for its own.
+    return wal is None or not _has_bytes(str(wal).removesuffix("-wal"))
+
+
+def _is_ahead(wal: Held, main: Held) -> bool:
+    """A later write to the database was a checkpoint, or is another program's."""
+    lead = wal.state().mtime - main.state().mtime
+    return wal.state().size > 0 and (lead > 0 or (lead == 0 and wal.location() is not None))
+
+
+def _has_bytes(path: str) -> bool:
+    with suppress(OSError):
+        return Path(path).stat().st_size > 0
+    return False
