@@ -75,6 +75,20 @@ async def test_commit_to_the_wal_of_a_dropped_folder_fails_a_drain(config, folde
             assert await unpublished(peer) == ["a.db"]
 
 
+@pytest.mark.trio
+async def test_shared_folder_fails_a_drain_once_it_has_vanished(config, folder):
+    games = folder / "games"
+    async with open_peer(config("alice", share=(ShareFolder(kind="games", folder=games),))) as peer:
+        assert not (await peer.drain(60)).unpublished
+        games.mkdir()
+        assert not (await peer.drain(60)).unpublished
+        folder.rename("moved")
+        assert list((await peer.drain(60)).unpublished) == [str(games)]
+        assert any("new path" in warning for warning in peer.status()["warnings"])
+        games.mkdir(parents=True)
+        assert not (await peer.drain(60)).unpublished
+
+
 @pytest.fixture
 def joined(folder) -> list[str]:
     """The command with which the data folder `b` last ran, as 0.5.0 recorded it."""

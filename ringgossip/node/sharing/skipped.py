@@ -9,6 +9,7 @@ from ringgossip.problems import Problem, problem
 
 MAX_SKIPPED = 1000  # Most skipped files that are tracked for one `share:` entry.
 MAX_LISTED = 100  # Most skipped files that are listed in `status` and in the log.
+UNREADABLE_FOLDER = "the folder cannot be read"
 # These hold no data and are common, so `status` lists them without a warning.
 EMPTY_FOLDER = "it is an empty folder, and travels only inside one that `folders:` selects"
 LINKED_FOLDER = "it is a link to a folder that `folders:` of the same entry does not select"
@@ -59,6 +60,8 @@ class Skipped:
         path, why = next(iter(files.items()))
         more = f" (and {len(files) - 1} more)" if len(files) > 1 else ""
         remedy = "correct or move the file, or list it in `exclude:` of its share"
+        if why.startswith(UNREADABLE_FOLDER):
+            remedy = "create it or make it readable; if it has moved, restart the peer with its new path"
         remedy += "; `ringgossip status` on that node names all" if more else ""
         return [problem("not_published", f"{path}{more} is not published: {why}", remedy)]
 

@@ -28,7 +28,7 @@ from ringgossip.node.sharing.save_events import SaveEvents
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
-from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, Skipped
+from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
 from ringgossip.protocol.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.protocol.sharing.folders import Completion, is_misjudged
 from ringgossip.protocol.sharing.joining import Joining
@@ -136,8 +136,9 @@ class SharedFolder:
                     if not self._complained:
                         self._emit(StorageTrouble(f"shared folder {folder} cannot be read: {reason(error)}"))
                     self._complained = True
-                    found, skipped = {}, {"": f"the folder cannot be read: {reason(error)}"}
-                    self._unreadable = [] if isinstance(error, FileNotFoundError) else [""]
+                    found, skipped = {}, {"": f"{UNREADABLE_FOLDER}: {reason(error)}"}
+                    # A folder that has vanished may have been renamed, with its program still writing to it.
+                    self._unreadable = [] if first and isinstance(error, FileNotFoundError) else [""]
                 else:
                     self._complained, self._unreadable = False, list(skipped)
                 cooldown = (trio.current_time() - started) / _MAX_SCAN_DUTY
