@@ -408,7 +408,7 @@ class _PeerRunner:
                     while await self._live():
                         self._events_written = trio.Event()
                         # The new token may name other seeds. A broken node.yaml must not stop the peer.
-                        with contextlib.suppress(RinggossipError):
+                        with contextlib.suppress(RinggossipError, OSError):
                             self._config = self._load()
                 nursery.cancel_scope.cancel()
 
@@ -485,7 +485,7 @@ class _PeerRunner:
         async for _ in self._hangups:
             try:
                 changed, waiting = peer.reload(self._load())
-            except RinggossipError as error:
+            except (RinggossipError, OSError) as error:  # Our working folder may have been deleted.
                 for line in str(error).splitlines():
                     self._journal.tell(f"not reloaded: {line}", "error")
                 continue

@@ -644,6 +644,8 @@ class Store:
             return f"{data} or its lock was removed or replaced: restart this peer"
         probe = self._layout.partial / "probe"
         try:
+            for folder in (self._layout.partial, self._layout.published, self._layout.snapshots):
+                folder.mkdir(mode=0o700, exist_ok=True)  # The user may have deleted it to make room.
             probe.write_bytes(bytes(4096))
             remove(probe)
             if not self._boot_written:

@@ -65,6 +65,24 @@ def test_peer_prints_ready_and_exits_cleanly_on_signal(start: Start, number: sig
     assert not (peer.data / "socket").exists()
 
 
+def test_peer_survives_a_reload_in_a_deleted_working_folder(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = write_config(folder, "alice")
+    (folder / "work").mkdir()
+    monkeypatch.chdir(folder / "work")
+    peer = PeerProcess(Path("..") / config.name)
+    try:
+        peer.ready()
+        (folder / "work").rmdir()
+        peer.send(signal.SIGHUP)
+        until(lambda: "reloaded" in peer.err.read_text() or peer.process.poll() is not None)
+        peer.send(signal.SIGTERM)
+        assert peer.end() == 0
+    finally:
+        peer.kill()
+
+
 def test_signal_during_startup_exits_without_traceback(start: Start) -> None:
     peer = start("alice")
     until(lambda: (peer.data / "lock").exists())

@@ -123,6 +123,14 @@ def test_full_index_reports_the_error_and_keeps_its_records(tmp_path: Path) -> N
     on_small_disk(tmp_path / "disk", 8 * MIB, play)
 
 
+@pytest.mark.parametrize("name", ["partial", "published", "snapshots"])
+def test_folder_that_was_deleted_to_make_room_comes_back(tmp_path: Path, name: str) -> None:
+    with Store.open(tmp_path / "data", min_free_bytes=0) as store:
+        (tmp_path / "data" / name).rmdir()
+        assert store.why_unwritable() is None
+        assert (tmp_path / "data" / name).is_dir()
+
+
 def test_store_opens_on_a_full_disk_and_reports_failed_writes(tmp_path: Path) -> None:
     def play(disk: Path) -> None:
         with Store.open(disk / "data", min_free_bytes=0) as store:
