@@ -102,9 +102,9 @@ entries_of() {
     fi
 }
 
-# Return whether the user's own `share:` entries name games, as a kind or as a folder.
+# Return whether the user's own `share:` entries have the kind games.
 shares_games() {
-    [[ "$(entries_of share "${RINGGOSSIP_SHARE:-}")" =~ (^|[^[:alnum:]_-])games?([^[:alnum:]_-]|$) ]]
+    [[ "$(entries_of share "${RINGGOSSIP_SHARE:-}")" =~ kind.?:[^[:alnum:]]*games?([^[:alnum:]_-]|$) ]]
 }
 
 # Return whether the user's own `deliver:` entries name models, or are an empty list.
@@ -124,6 +124,8 @@ choose_data() {
         RINGGOSSIP_DATA="$of_user" # `ringgossip join` has run here, and a second node would send its games again.
     else
         RINGGOSSIP_DATA="$(pwd -P)/.ringgossip"
+        # Otherwise `git clean` deletes this node, and `git add` takes its key.
+        mkdir -p "$RINGGOSSIP_DATA" && echo '*' > "$RINGGOSSIP_DATA/.gitignore"
         # Commands in other shells look for the peer there.
         [ -n "${RINGGOSSIP_PREFIX:-}" ] || [ ! -w /var/lib ] || ln -sfn "$RINGGOSSIP_DATA" "$usual"
     fi
@@ -259,6 +261,20 @@ stop_keeper() {
     wait_for "$keeper"
 }
 
+# A launcher may end before its workers. They may also be daemons that never end, so do not wait for them here.
+stop_keeper_after_workers() {
+    if [ "$stop" != 0 ] || [ -z "$(workers)" ]; then
+        stop_keeper
+        return
+    fi
+    echo "warning: the command has left processes behind, so the peer runs on until they end." \
+        "A container would stop them now: let the command wait for its workers" >&2
+    {
+        while kill -0 "$keeper" && [ -n "$(workers)" ]; do sleep 3; done
+        kill -TERM "$keeper"
+    } 2> /dev/null &
+}
+
 # Run a command beside the peer. The command stops first, so that the drain includes what it published last.
 run_beside() {
     check_folder || return 2
@@ -299,7 +315,7 @@ run_beside() {
         await_peer && last_drain
         drain_code=$?
     fi
-    stop_keeper
+    stop_keeper_after_workers
     [ "$drain_code" = 0 ] || echo "error: the last drain failed: keep $PWD, and see the peer's log" >&2
     return $((code ? code : drain_code))
 }

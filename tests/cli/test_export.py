@@ -286,6 +286,7 @@ esac
         ("share:\n- {kind: games, folder: out}", "--deliver models=./checkpoints"),
         ("deliver: [{kind: models, folder: in}]", "--share games=./games"),
         ("deliver: [{kind: npz, folder: in}]", "--deliver models=./checkpoints --share games=./games"),
+        ("share: [{kind: npz, folder: games}]", "--deliver models=./checkpoints --share games=./games"),
         ("share: []", "--deliver models=./checkpoints --share games=./games"),
         ("deliver: []\nshare: [{kind: files, folder: logs}]\nwant: [games]", "--share games=./games"),
         ("# share: []", "--deliver models=./checkpoints --share games=./games"),
@@ -438,6 +439,17 @@ def test_start_script_stops_the_workers_of_a_wrapper_before_it_drains(
     worker = "trap ': > game; exit' TERM; kill $PPID; for _ in {1..600}; do sleep 0.1; done"
     run_job(tmp_path, capsys, f"({worker}) & wait", drain="cp game sent")
     assert (tmp_path / "sent").exists()
+
+
+def test_peer_outlasts_the_workers_that_a_launcher_leaves_behind(tmp_path: Path, capsys: Captured) -> None:
+    worker = "for _ in {1..1200}; do [ -e go ] && break; sleep 0.1; done; : > game"
+    assert run_job(tmp_path, capsys, f"({worker}) &", drain="cp game sent || true") == 0
+    (tmp_path / "go").touch()
+    until((tmp_path / "sent").exists)
+
+
+def test_start_script_hides_its_data_from_git(tmp_path: Path, capsys: Captured) -> None:
+    assert run_job(tmp_path, capsys, "grep -xF '*' .ringgossip/.gitignore") == 0
 
 
 @pytest.mark.parametrize("target", ["0", "$PPID"], ids=["group", "script"])
