@@ -89,6 +89,17 @@ async def test_shared_folder_fails_a_drain_once_it_has_vanished(config, folder):
         assert not (await peer.drain(60)).unpublished
 
 
+@pytest.mark.trio
+async def test_file_among_games_fails_no_drain_if_another_entry_sends_it(config, folder):
+    for name in ("a.pgn", "b.txt"):
+        (folder / name).write_text("1. e4\n")
+    games = ShareFolder(kind="games", folder=folder)
+    files = ShareFolder(kind="files", folder=folder, match="*.pgn", settle_seconds=0)
+    async with open_peer(config("alice", share=(games, files))) as peer:
+        await until_async(peer.artifacts)
+        assert list((await peer.drain(60)).unpublished) == [str(folder / "b.txt")]
+
+
 @pytest.fixture
 def joined(folder) -> list[str]:
     """The command with which the data folder `b` last ran, as 0.5.0 recorded it."""

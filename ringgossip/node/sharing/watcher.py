@@ -6,6 +6,7 @@ publisher (`attempts.py`). Matching files that cannot be published are logged (`
 """
 
 import math
+import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from functools import partial
@@ -278,11 +279,20 @@ class SharedFolder:
                 await self._names.renamed_games.flush(lambda: self._scan_now.set())
         if pending is None:
             return [self.share.folder]
-        names = {*self.settling.unpublished(pending, began), *self.settling.refused, *unreadable}
+        refused = (name for name in self.settling.refused if not self._is_of_another_kind(name))
+        names = {*self.settling.unpublished(pending, began), *refused, *unreadable}
         if self._names is not None:
             names.update(self._names.records.unpublished_leftovers())
         paths = [self.share.folder / name for name in names if not self._is_empty_marker(name)]
         return [*paths, *self.departures.stranded()]
+
+    def _is_of_another_kind(self, name: str) -> bool:
+        """Return whether a file among games, such as an array, has another entry, whose flush covers it."""
+        path = self.share.folder.absolute() / name
+        others = (other for other in self.attempts.entries if not KINDS[other.share.kind].has_games)
+        return KINDS[self.share.kind].has_games and any(
+            os.path.relpath(path, other.share.folder) in other.seen for other in others
+        )
 
     def _is_empty_marker(self, name: str) -> bool:
         """Return whether a file is like `DONE` or a lock: refused as a model, but with no data to lose."""
