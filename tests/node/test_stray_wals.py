@@ -1,0 +1,27 @@
+"""A WAL is read with its renamed database only while nothing else can have written to either."""
+
+import os
+
+import pytest
+
+from ringgossip.node.sharing.held import Held
+from ringgossip.node.sharing.stray_wals import StrayWals
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("written", "mtime", "is_read"),
+    [("a-wal", 30, True), ("b", 30, False), ("b", 5, False), ("b-wal", 30, False), ("a", 30, False)],
+    ids=["commit", "checkpoint", "backup", "second writer", "old name taken"],
+)
+def test_only_a_commit_keeps_the_pair(tmp_path, written, mtime, is_read):
+    def write(name, mtime):
+        (tmp_path / name).write_bytes(b"pages")
+        os.utime(tmp_path / name, (mtime, mtime))
+        return Held(tmp_path, tmp_path / name)
+
+    main, strays = write("b", 10), StrayWals()
+    strays.renamed(main, write("a-wal", 20), main.state())
+    write(written, mtime)
+    strays.scanned(tmp_path, {"b": main.state()})
+    assert ("b" in strays.by_name) == is_read
