@@ -103,6 +103,7 @@ class SharedFolder:
         self._completion = Completion(share, *lookups)
         self.scanner.folders.in_pieces = () if names is None else names.records.in_pieces()
         self.scanner.folders.stay_whole = set() if names is None else names.records.whole_folders()
+        self._completion.restore(self.scanner.folders.stay_whole)
         self._skipped = skipped or Skipped()
         self._complained = False
         self._unreadable: list[str] = []  # what the last scan found, but had to skip

@@ -3,7 +3,7 @@
 A quiet folder need not be whole: its writer may have died while it saved, saved again, or deleted it.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from posixpath import basename, dirname, join
 from typing import Final, NamedTuple
 
@@ -12,6 +12,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import is_log, last_file
 from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA
 from ringgossip.content.order import numbers
+from ringgossip.content.parts import lacks_parts, parts_of
 from ringgossip.content.record import Record
 from ringgossip.filters import fits
 from ringgossip.protocol.sharing.settling import Seen, Settling
@@ -69,8 +70,17 @@ class Completion:
         self._listed = listed
         self._has_ended = has_ended
         self._first: dict[str, tuple[int, ...]] = {}  # by series: the lowest step that had its last file
+        self._first_before_start: dict[str, tuple[int, ...]] = {}  # the same, from our records
         self._offered: dict[str, Folder] = {}  # the state in which each folder was last seen or queued
         self._published: dict[str, Folder] = {}
+
+    def restore(self, published: Iterable[str]) -> None:
+        """At startup, learn from our listed folders, which the trainer may have deleted for a killed save."""
+        for record in filter(None, map(self._listed, sorted(published, key=numbers))):
+            last = last_file(record.name)
+            parts = record.life.parts
+            if last and parts and not lacks_parts(parts, of=parts_of({last: True})):
+                self._first_before_start.setdefault(_series(record.name), numbers(record.name))
 
     def unfinished(self, found: Mapping[str, Folder], seen: Mapping[str, Seen]) -> dict[str, str]:
         """Process one scan; return name -> reason for the folders that must not be published as they are."""
@@ -89,9 +99,9 @@ class Completion:
                 step = numbers(name)
                 self._first[series] = min(step, self._first.get(series, step))
         changed = (name for name in found if name not in seen or seen[name].done != found[name].signature)
-        return {name: why for name in changed if (why := self._why(found[name]))}
+        return {name: why for name in changed if (why := self._why(found[name], seen.get(name)))}
 
-    def _why(self, folder: Folder) -> str:
+    def _why(self, folder: Folder, seen: Seen | None) -> str:
         """Return why a folder is unfinished; "" if nothing shows that."""
         share = self._share
         if share.complete and share.complete not in folder.files:
@@ -105,7 +115,7 @@ class Completion:
             return PARTLY_DELETED
         if metadata := self._outdated_metadata(folder):
             return f"it is partly saved again; if it is whole, touch its {metadata}"
-        return self._why_by_last_file(folder, last) if last else ""
+        return self._why_by_last_file(folder, last, seen) if last else ""
 
     def _outdated_metadata(self, folder: Folder) -> str:
         """Return a published `.metadata` whose shards were written again. Their sizes may still fit it."""
@@ -119,12 +129,14 @@ class Completion:
                     return metadata
         return ""
 
-    def _why_by_last_file(self, folder: Folder, last: str) -> str:
+    def _why_by_last_file(self, folder: Folder, last: str, seen: Seen | None) -> str:
         share = self._share
         if share.complete not in ("", last) or (share.folders is True and not share.mirror):
             return ""  # The user has said what a whole folder is.
         if last not in folder.files or not folder.files[last].size:
             first = self._first.get(_series(folder.name))
+            if first is None and seen is not None and seen.preexisting:  # A new run may save other files.
+                first = self._first_before_start.get(_series(folder.name))
             is_expected = first is not None and first <= numbers(folder.name)
             return f"it has no {last}, unlike earlier checkpoints" if is_expected else ""
         if share.mirror and self._is_partly_saved_again(folder, last):
