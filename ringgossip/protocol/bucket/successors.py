@@ -2,15 +2,16 @@
 
 Members may have the newer checkpoints of a series, or a file's new name, long before a slow bucket does. If
 the old name were withdrawn or pruned there first, a cluster that starts from the bucket would have neither.
-The files of one step, in a folder or side by side, replace others only together.
+The files of one step, in a folder or side by side, replace others only together. `seed1/step3` has the same
+series as `seed2/step2`, but does not replace it while `seed2/step3` is awaited.
 Likewise a pointer must not get there before its target.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
 from functools import lru_cache
-from posixpath import basename, split
+from posixpath import basename, dirname, split
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
@@ -18,11 +19,14 @@ from ringgossip.content.checkpoints import (
     all_series,
     kin_of,
     kin_series,
+    names_a_rank,
     numbered_folders,
     step_of,
     step_of_file,
+    step_of_job,
 )
-from ringgossip.content.order import mirror_series, position
+from ringgossip.content.joint_saves import optimizer_stem
+from ringgossip.content.order import is_mirrored, mirror_series, numbers, position, template
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
@@ -70,9 +74,34 @@ class Successors:
         is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_counted_out(end))
         if not (is_renamed or catalog.is_counted_out(end)):
             return False
+        if self._awaits(self._group(end.root if is_renamed else end.series), end, is_renamed=is_renamed):
+            return True
+        return not is_renamed and self._awaits_closer_name(end)
+
+    def _awaits_closer_name(self, end: Record) -> bool:
+        """Return whether the successors are missing that keep some of a model's numbers, such as its seed."""
+        own = _numbers(end.name)
+        if end.kind != "models" or len(own) < 2 or not is_mirrored(end):
+            return False
+        folder = end.name[: end.life.folder_length]  # Another machine may keep its own files in it.
+        kept = {
+            own & _numbers(other.name)
+            for other in self._group(end.series, with_ends=False)
+            if not (folder and other.name.startswith(folder))
+            and self._as_successor(other, end, is_renamed=False) is not Presence.NONE
+        }
+        for shared in filter(None, kept - {own}):
+            closer = (other for other in self._group(end.series) if shared <= _numbers(other.name))
+            if self._awaits(closer, end, is_renamed=False):
+                return True
+        return False
+
+    def _awaits(self, others: Iterable[Record], end: Record, *, is_renamed: bool) -> bool:
+        """Return whether some of `others` replace a name, and the bucket has none of those."""
+        catalog = self._catalog
         is_awaited = False
         torn: set[tuple[str, str, bool]] = set()  # A save of many ranks is checked once.
-        for other in self._group(end.root if is_renamed else end.series):
+        for other in others:
             presence = self._as_successor(other, end, is_renamed=is_renamed)
             if presence is Presence.STORED and not is_renamed:
                 label = _save_label(other, end)
@@ -127,6 +156,8 @@ class Successors:
         old = _save_label(end, end)
         if not label or (label == old and not end.life.folder_length):
             return True
+        if self._lacks_spread_files(other, end):
+            return False
         stored: Counter[str] = Counter()
         for file in self._files(label, other):
             if self._has_content(file):
@@ -140,6 +171,23 @@ class Successors:
     def _files(self, label: str, like: Record) -> list[Record]:
         files = dict.fromkeys(self._group(label))
         return [file for file in files if file.key[:2] == like.key[:2] and not is_bundle(file)]
+
+    def _lacks_spread_files(self, other: Record, end: Record) -> bool:
+        """Return whether the bucket lacks some of the `_spread_files` of a later save."""
+        files = self._spread_files(other)
+        stored = {file.name for file in files if self._has_content(file)}
+        if not self._catalog.unlisted(other):
+            return any(file.name not in stored and not self._catalog.unlisted(file) for file in files)
+        # Those that ended before their upload may have left the memory.
+        return len(stored) < len({file.name for file in self._spread_files(end) if self._has_content(file)})
+
+    def _spread_files(self, other: Record) -> list[Record]:
+        """Return the files of a save that other ranks have written, or that are in a folder like `optim/`."""
+        files = list(self._group(_job_label(other.name)))
+        beside = list(self._group(_siblings_label(other.name)))
+        if any(optimizer_stem(dirname(file.name)) == "" for file in beside):
+            files += beside
+        return [file for file in files if not is_bundle(file)]
 
     def _has_content(self, newest: Record) -> bool:
         """Return whether the bucket's newest record of an artifact is a version of its present life."""
@@ -170,20 +218,44 @@ class Successors:
         for label in _labels(record):
             self._index.setdefault(label, []).append(record.key.hash)
 
-    def _group(self, label: int | bytes | str) -> Iterator[Record]:
+    def _group(self, label: int | bytes | str, *, with_ends: bool = True) -> Iterator[Record]:
         """Yield the records of a series or folder, or with a root; the most recently changed first."""
         if not self._index:
             for record in self._catalog.records():
                 self._add(record)
             self._changes_left = len(self._index) + _SLACK
-        records = map(self._catalog.in_memory, reversed(self._index.get(label, ())))
-        return (record for record in records if record is not None and label in _labels(record))
+        records = filter(None, map(self._catalog.in_memory, reversed(self._index.get(label, ()))))
+        wanted = (record for record in records if with_ends or not record.withdrawn)
+        return (record for record in wanted if label in _labels(record))
 
 
 def _labels(record: Record) -> list[int | bytes | str]:
     if not record.series:
         return [record.root]
-    return [*all_series(record), record.root, *numbered_folders(record.name), *_steps(record)]
+    spread = _spread_labels(record.name) if record.kind == "models" else ()
+    return [*all_series(record), record.root, *numbered_folders(record.name), *_steps(record), *spread]
+
+
+@lru_cache(4096)
+def _spread_labels(name: str) -> tuple[str, ...]:
+    """Return the labels by which the files of a save find each other across authors and folders."""
+    return tuple(filter(None, (_job_label(name) if names_a_rank(name) else "", _siblings_label(name))))
+
+
+def _job_label(name: str) -> str:
+    return f"\0{step_of_job(name)}"
+
+
+def _siblings_label(name: str) -> str:
+    """Return the label that `models/5.pt` shares with `optim/5.pt`; empty without a step."""
+    step = step_of_file(basename(name))
+    return f"{dirname(dirname(name))}/\0/{step}" if step else ""
+
+
+@lru_cache(4096)
+def _numbers(name: str) -> frozenset[tuple[int, int]]:
+    """Return the counters of a name, each with its place."""
+    return frozenset(enumerate(numbers(name)))
 
 
 def _save_label(file: Record, end: Record) -> str:
@@ -194,7 +266,7 @@ def _save_label(file: Record, end: Record) -> str:
 
 def _role(file: Record) -> str:
     """Return what a file has in common with its counterpart in another save."""
-    return kin_of(basename(file.name))
+    return kin_of(template(basename(file.name)))
 
 
 def _steps(record: Record) -> list[str]:
