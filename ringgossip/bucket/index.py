@@ -312,6 +312,7 @@ class Index:
                     return found
                 oldest = found[-1].record
                 needed = {*self.marked(key_hash), *self._near_last_whole_save(oldest, objects)}
+                needed |= {found[0].record.life.went_back_from} - {0}
                 older = (sequence for sequence in sorted(needed, reverse=True) if sequence < oldest.sequence)
                 return found + [version for sequence in older for version in at(key_hash, sequence)]
             newest = found[0].record

@@ -99,6 +99,17 @@ async def test_rotated_checkpoint_is_rolled_back_from_the_bucket(start: Start, a
 
 
 @on(a=MIRROR)
+async def test_model_that_an_older_file_replaced_is_not_pruned(start: Start, a) -> None:
+    nas = await add_bucket(start, a, prune=True)
+    with patch("ringgossip.bucket.index._MAX_HISTORY", 1):
+        for text in "1213":
+            await save(a, "models/best", text=text * 2000)
+        assert len(list(nas.rglob("best"))) == 3
+        await a.peer.rollback("models", "best", 2)
+    assert Path((await a.peer.wait_for("models", "best")).path).read_text() == "2" * 2000
+
+
+@on(a=MIRROR)
 async def test_deleted_model_is_fetched_from_the_bucket(start: Start, a) -> None:
     await add_bucket(start, a)
     await save(a, "models/best", text="good")

@@ -47,9 +47,11 @@ def goes_at_expiry(kind: str) -> bool:
 
 
 def is_spared(record: Record, newest: Record, expired: bool) -> bool:
-    """Return whether a version was offloaded and has not ended, so that its chain must stay."""
+    """Return whether a version's chain must stay: it was offloaded, or an older model has replaced it."""
     if expired:
         return outlasts_expiry(record, newest)
+    if record.sequence == newest.life.went_back_from:
+        return True
     return descent(record, newest) is Descent.OFFLOADED and record.sequence > newest.life.since
 
 
