@@ -17,8 +17,10 @@ from typing import Final
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.checkpoints import (
     all_series,
+    is_step_folder,
     kin_of,
     kin_series,
+    last_file,
     names_a_rank,
     numbered_folders,
     step_of,
@@ -243,7 +245,10 @@ def _spread_labels(name: str) -> tuple[str, ...]:
 
 
 def _job_label(name: str) -> str:
-    return f"\0{step_of_job(name)}"
+    """Return the label of a step, for all ranks. A folder like `resnet50` may hold many steps."""
+    step = step_of_job(name)
+    is_one_step = is_step_folder(basename(step)) or last_file(step) is not None
+    return f"\0{step}" if is_one_step else f"\0{step}{step_of_file(step_of_job(basename(name)))}"
 
 
 def _siblings_label(name: str) -> str:
