@@ -268,6 +268,13 @@ async def test_wait_warns_of_a_step_without_its_optimizer(start: Start, a) -> No
     assert [model.name for model in await a.peer.wait_for_all("models") if model.warning] == ["model_2.pt"]
 
 
+@on(a=MIRROR)
+async def test_wait_warns_of_half_a_step_folder(start: Start, a) -> None:
+    full = [f"models/step{step}/{file}.pt" for step in (8, 9) for file in ("net", "optimizer")]
+    await save(a, *full, "models/step8/eval.txt", "models/step10/net.pt")
+    assert [model.name for model in await a.peer.wait_for_all("models") if model.warning] == ["step10/net.pt"]
+
+
 @on(a={"share": [{"kind": "games"}], "deliver": [{"kind": "games"}]})
 async def test_restored_node_is_shown_its_own_games(start: Start, a) -> None:
     await add_bucket(start, a)

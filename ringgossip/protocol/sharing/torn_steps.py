@@ -5,16 +5,17 @@ These are guesses from names and times, so they only warn. A path gets the first
 1. Its step has fewer files than an earlier one in its folder.
 2. It is a folder that lacks files of an earlier one.
 3. Several machines save its job, and the share of one is missing or outdated.
+4. It is in a folder like `step_5`, of which fewer files have arrived than of an earlier one.
 """
 
 from collections.abc import Iterable, Mapping
 from posixpath import basename, dirname
 
 from ringgossip._base.text import names_text
-from ringgossip.content.checkpoints import Step, is_shard, step_of, step_of_file
+from ringgossip.content.checkpoints import Step, is_log, is_shard, is_step_folder, step_of, step_of_file
 from ringgossip.content.joint_saves import optimizer_stem
-from ringgossip.content.order import template
-from ringgossip.content.parts import is_thinner
+from ringgossip.content.order import numbers, template
+from ringgossip.content.parts import is_note, is_thinner
 from ringgossip.content.record import Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.sharing.ranks import SAME_SAVE, JobSaves, is_of_ranks
@@ -30,7 +31,7 @@ def torn_steps(delivered: Mapping[str, Record], models: Iterable[Record]) -> dic
         path: fewer.get(path) or _why_thinner(path, delivered) or _why_partial(path, record, jobs)
         for path, record in delivered.items()
     }
-    return {path: warning for path, warning in warnings.items() if warning}
+    return _in_partial_folders(delivered) | {path: warning for path, warning in warnings.items() if warning}
 
 
 def mixed_steps(models: Iterable[Record], wall_time: float) -> list[Problem]:
@@ -62,6 +63,28 @@ def _with_fewer_files(delivered: Mapping[str, Record]) -> dict[str, str]:
             elif has_parts and is_alike:
                 text = f"the step of {paths[0]} has fewer files than that of {fullest[0]}"
                 warnings |= dict.fromkeys(paths, f"{text}, so its save or upload may have been interrupted")
+    return warnings
+
+
+def _in_partial_folders(delivered: Mapping[str, Record]) -> dict[str, str]:
+    """Return a warning for the single files of each step folder that lacks names of the last full one."""
+    folders: dict[str, set[str]] = {}
+    for path, record in delivered.items():
+        file = basename(path)
+        is_in_a_step = record.kind == "models" and is_step_folder(basename(dirname(record.name)))
+        if is_in_a_step and not (is_note(file) or is_log(file)):
+            folders.setdefault(dirname(path), set()).add(file)
+    warnings = {}
+    last_full: dict[tuple[str, str], str] = {}
+    for folder in sorted(folders, key=numbers):
+        run = dirname(folder), template(basename(folder))
+        earlier = last_full.get(run, folder)
+        has_parts = any(is_shard(file) or optimizer_stem(file) is not None for file in folders[earlier])
+        if has_parts and folders[folder] < folders[earlier]:
+            text = f"{folder} lacks files of {earlier}, so its save or upload may have been interrupted"
+            warnings |= {f"{folder}/{file}": text for file in folders[folder]}
+        else:
+            last_full[run] = folder
     return warnings
 
 
