@@ -174,9 +174,6 @@ LAYOUTS = {
     "steps": lambda step: [f"model_{step}.pt", f"optimizer_{step}.pt"],
     "ranks": lambda step: [f"step_{step}_rank0.pt", f"step_{step}_rank1.pt"],
     "folders": lambda step: [f"v{step}/model.pt", f"v{step}/optimizer.pt"],
-    "two models": lambda step: [f"seed1/step{step}.pt", f"seed2/step{step}.pt"],
-    "sibling folders": lambda step: [f"net/{step}.pt", f"optim/{step}.pt"],
-    "ids": lambda step: [f"v{step}/{'abcde'[step]}1234567.pt", f"v{step}/optimizer.pt"],
     "fixed pair": lambda step: ["model.pt", "optimizer.pt"],
     "fixed shards": lambda step: SHARDS,
     "resharded": lambda step: SHARDS if step > 1 else ["model.bin"],
@@ -222,9 +219,8 @@ def test_save_is_pruned_only_once_the_bucket_has_a_whole_later_one(layout: str, 
             await a.stop()  # A start scans the bucket, which finds what has expired.
             await start(a)
             await rest()
-            needed = names_at(1)[1:] if layout == "two models" else names_at(1)
-            assert first_save() == needed
-            assert not any(any(nas.glob(f"records/{hash_of(name)}/*.withdrawn")) for name in needed)
+            assert first_save() == names_at(1)
+            assert not any(any(nas.glob(f"records/{hash_of(name)}/*.withdrawn")) for name in names_at(1))
             await a.stop()  # This ends the backoff.
         await start(a)
         await rest()
@@ -235,27 +231,6 @@ def test_save_is_pruned_only_once_the_bucket_has_a_whole_later_one(layout: str, 
         assert first_save() == []
 
     story(tmp_path)
-
-
-@on(a=MIRROR, b=MIRROR)
-async def test_shard_ends_only_once_the_bucket_has_those_of_the_other_machines(start: Start, a, b) -> None:
-    nas = await add_bucket(start, a)
-    ends = f"records/{hash_of('step1/rank0.pt')}/*.withdrawn"
-    put = FolderBackend.put
-
-    def put_all_but_one_shard(backend: FolderBackend, key: str, *content) -> None:
-        if "step2/rank1" in key:
-            raise Refused("it takes too long")
-        put(backend, key, *content)
-
-    with patch.object(FolderBackend, "put", put_all_but_one_shard):
-        for step in (1, 2):
-            await rotate(a, [f"step{step}/rank0.pt"], step)
-            await save(b, f"models/step{step}/rank1.pt")
-        await rest()
-        assert not any(nas.glob(ends))
-    await trio.sleep(120)
-    assert any(nas.glob(ends))
 
 
 def hash_of(name: str) -> str:

@@ -46,6 +46,53 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
     assert bucket.has(rest) and not bucket.has(old)
 
 
+@pytest.mark.parametrize(
+    ("fast", "slow", "slow_author", "folder", "is_one_save"),
+    [
+        ("s1/step{0}", "s2/step{0}", 0, "", False),
+        ("net/{0}.pt", "optim/{0}.pt", 0, "", True),
+        ("v{0}/{1}1234567.pt", "v{0}/optimizer.pt", 0, "v1/", True),
+        ("step{0}/rank0.pt", "step{0}/rank1.pt", 1, "step1/", True),
+        ("v50/step{0}_rank0.pt", "v50/step{0}_rank1.pt", 1, "", True),
+    ],
+)
+def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, folder, is_one_save):
+    world = started(spec("a", KEYS), spec("b"))
+    bucket = bucket_of(world)
+
+    def save(author: int, pattern: str, step: int) -> Record:
+        name = pattern.format(step, "abcd"[step])
+        content = world.next_content(author, "models", name, MB)
+        life = Life(modified_ns=step * 10**9, series=mirror_series("models", name))
+        draft = Draft(world.new_number(), "models", name, MB, content.chunk_size, content.root, {}, life=life)
+        world.submit(author, draft, content)
+        world.run(20.0)
+        return world.publications[draft.ticket].record
+
+    def expire(author: int, record: Record) -> None:
+        node = world.nodes[author]
+        end = Life(expired=True, series=record.series, folder_length=len(folder))
+        node.give(VERB, 0, node.core.expire, record, end)
+        world.run(20.0)
+
+    old_fast, old_slow = save(0, fast, 1), save(slow_author, slow, 1)
+    save(0, fast, 2)
+    bucket.bytes_per_second = MB / 200
+    skipped = save(slow_author, slow, 2)
+    expire(0, old_fast)
+    expire(slow_author, old_slow)
+    save(slow_author, slow, 3)
+    expire(slow_author, skipped)
+
+    def has_ended(record: Record) -> bool:
+        return any(record.key.hash.hex() in key and key.endswith(".withdrawn") for key in bucket.objects)
+
+    assert (has_ended(old_fast), has_ended(old_slow)) == (not is_one_save, False)
+    save(0, fast, 3)
+    world.run(800.0)
+    assert has_ended(old_fast) and has_ended(old_slow)
+
+
 def test_file_is_pruned_although_its_uploads_never_pause():
     world = started(spec("a", replace(KEYS, prune=True)), spec("b"))
     bucket = bucket_of(world)

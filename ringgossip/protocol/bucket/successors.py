@@ -178,10 +178,11 @@ class Successors:
         """Return whether the bucket lacks some of the `_spread_files` of a later save."""
         files = self._spread_files(other)
         stored = {file.name for file in files if self._has_content(file)}
-        if not self._catalog.unlisted(other):
-            return any(file.name not in stored and not self._catalog.unlisted(file) for file in files)
+        if any(file.name not in stored and not self._catalog.unlisted(file) for file in files):
+            return True
         # Those that ended before their upload may have left the memory.
-        return len(stored) < len({file.name for file in self._spread_files(end) if self._has_content(file)})
+        ending = {file.name for file in self._spread_files(end) if file.withdrawn and self._has_content(file)}
+        return len(stored) < len(ending)
 
     def _spread_files(self, other: Record) -> list[Record]:
         """Return the files of a save that other ranks have written, or that are in a folder like `optim/`."""
