@@ -74,7 +74,7 @@ def _in_partial_folders(delivered: Mapping[str, Record]) -> dict[str, str]:
         is_in_a_step = record.kind == "models" and is_step_folder(basename(dirname(record.name)))
         if is_in_a_step and not (is_note(file) or is_log(file)):
             folders.setdefault(dirname(path), set()).add(file)
-    warnings = {}
+    warnings: dict[str, str] = {}
     last_full: dict[tuple[str, str], str] = {}
     for folder in sorted(folders, key=numbers):
         run = dirname(folder), template(basename(folder))
