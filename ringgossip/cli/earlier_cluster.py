@@ -18,7 +18,6 @@ from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
 
 _XATTR: Final = "user.ringgossip.data"
-_SAME_MOMENT: Final = 1.0  # seconds between a file's last write and its rename
 
 
 def mark_folders(config: PeerConfig) -> None:
@@ -75,10 +74,11 @@ def _is_marked(folder: Path) -> bool:
 def _written_here(share: ShareFolder) -> Iterator[Path]:
     """Yield the files that have not brought their modification time along."""
     from ringgossip.node.sharing.scanning import scan_folder
+    from ringgossip.node.sharing.undated import was_written_here
 
     with suppress(OSError):
         for name, signature in scan_folder(share):
-            if signature.size and abs(signature.ctime - signature.mtime) < _SAME_MOMENT * 1e9:
+            if signature.size and was_written_here(share.folder / name):
                 yield share.folder / name
 
 

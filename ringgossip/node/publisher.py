@@ -56,6 +56,7 @@ class Publication:
     # True if the file was already in its shared folder at startup, so it may be outdated.
     preexisting: bool = False
     is_undated: bool = False  # see `Draft.is_undated`
+    follows_ns: int | None = None  # see `Draft.follows_ns`
     restores: bool = False  # bring back the expired version of this file, pinned
     offloaded: bool = False  # see `Life.offloaded`
     is_temporary: bool = False  # The store takes `source` over: see `Publishing.take_over`.
@@ -308,7 +309,8 @@ class Publisher:
         draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
         draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
         draft = replace(draft, scanned=what.inside is not None and not what.revive, deletion=one.deletion)
-        return self._engine.core.publish(replace(draft, is_undated=what.is_undated), now)
+        draft = replace(draft, is_undated=what.is_undated, follows_ns=what.follows_ns)
+        return self._engine.core.publish(draft, now)
 
     async def _ask(
         self, questions: Sequence[tuple[_Question, Prepared | None]], deadline: float

@@ -838,6 +838,7 @@ class Draft:
     scanned: bool = False  # A scan of a shared folder found it, so no caller waits for it.
     deletion: Deletion = NO_DELETION
     is_undated: bool = False  # It may be an old copy with a new file time, so it must displace nothing.
+    follows_ns: int | None = None  # the mtime of the model that its shared folder had before; 0 for none
 
 
 @frozen

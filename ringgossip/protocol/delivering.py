@@ -211,7 +211,9 @@ class Planner:
         is_joint = bool(chosen.life.partners) and not rule.once  # An inbox keeps no earlier save.
         in_step = self._in_step_with_partners if is_joint else self._in_step_with_shards
         record, swap = in_step(slot, chosen, now)
-        self.users.pop(slot.path, None)
+        # If a shard or a target seemed to be missing during each check, its dependants would wake it forever.
+        if self.users.get(slot.path) != record:
+            self.users.pop(slot.path, None)
         if record is None:
             return Otherwise.HELD
         newest, bundle = self.query.sidecars(record)
@@ -341,11 +343,17 @@ class Planner:
     def placed(self, slot: Slot, record: Record) -> None:
         """Note that a `PutVersion` was carried out, or that the user's own file made it unnecessary."""
         self._bare_since.pop(slot, None)
-        if not ((entry := self.entry(slot)) and entry.holds(record)):
+        if (entry := self.entry(slot)) and entry.holds(record):
+            self.users.pop(slot.path, None)
+        else:
             self.users[slot.path] = record
         awaited = record.origin if KINDS[slot.kind].has_games else record.root.hex()
         for old in self._old_names.pop(awaited, ()):
             self.mark(old)
+
+    def not_placed(self, slot: Slot) -> None:
+        """Note that a `PutVersion` has failed, so no file of the user's stands in for it."""
+        self.users.pop(slot.path, None)
 
     def checked(self, slot: Slot, before: Entry | None, now: float) -> None:
         """Mark what depends on a slot that had the entry `before`, and warn of rivals that it leaves out."""

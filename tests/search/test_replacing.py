@@ -10,7 +10,8 @@ import trio
 
 from ringgossip.errors import TimedOut
 from ringgossip.node.sharing import names
-from ringgossip.node.sharing.undated import undated
+from ringgossip.node.sharing.undated import created_ns, undated
+from ringgossip.protocol.delivering import Planner
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
@@ -256,3 +257,105 @@ async def test_wait_for_one_name_does_not_return_a_restored_file(start: Start, a
     await restore_volume(start, a, trainer=a)
     with pytest.raises(TimedOut, match="move it away"):
         await a.peer.wait_for("models", "last", delivered=True, timeout=30)
+
+
+@pytest.mark.parametrize("volume", ["old", "empty", "delivered again", "saved meanwhile"])
+def test_trained_model_outlasts_a_job_that_resumes_without_it(tmp_path, volume):
+    @on(a=MIRROR | PLAYER, b=PLAYER)
+    async def story(start: Start, a, b) -> None:
+        await train(a, trained := 2000 * "T")
+        await a.stop(cleanly=True)
+        await train(a, 2000 * "O")
+        if volume == "old":
+            os.utime(last(a), (1, 1))
+        elif volume != "saved meanwhile":
+            last(a).unlink()
+        await start(a)
+        if volume == "delivered again":
+            await a.peer.wait_for("models", "last", delivered=True)
+        await trio.sleep(2)
+        for letter in "ABC":
+            await train(a, 2000 * letter)
+        is_skipped = volume in ("old", "empty")
+        assert ("rollback models last --to 1" in str(a.peer.status()["problems"])) == is_skipped
+        if is_skipped:
+            await a.peer.rollback("models", "last", 1)
+            await rest()
+            assert last(b).read_text() == trained
+
+    story(tmp_path)
+
+
+def test_copy_stays_undated_after_chmod(tmp_path, monkeypatch):
+    require_attributes(tmp_path)
+    (tmp_path / "copied").touch()
+    if not created_ns(tmp_path / "copied"):
+        pytest.skip("needs birth times")
+    monkeypatch.setattr("ringgossip.node.sharing.undated._SAME_MOMENT", 0)
+    (tmp_path / "copied").chmod(0o600)
+    assert undated(tmp_path, ["copied"]) == {"copied"}
+
+
+def test_undated_copy_of_an_ended_step_does_not_return(tmp_path, monkeypatch):
+    @on(a=MIRROR, b=MIRROR | PLAYER)
+    async def story(start: Start, a, b) -> None:
+        await b.stop()
+        for step in "step-1", "step-2":
+            await save(a, f"models/run/{step}", text=step)
+        (a.work / "models/run/step-1").unlink()
+        await rest()
+        await save(b, "models/run/step-1", text="step-1")
+        virtual_time.touch(b.work / "models/run/step-1")
+        await start(b)
+        await rest()
+        assert [model.name for model in await b.peer.wait_for_all("models")] == ["run/step-2"]
+
+    monkeypatch.setattr(names, "undated", lambda folder, found: set(found))
+    story(tmp_path)
+
+
+def test_copied_shards_are_not_checked_without_end(tmp_path, monkeypatch):
+    files = ["model-00001-of-00002.bin", "model-00002-of-00002.bin", "model.bin.index.json"]
+    lapses = []
+    decide = Planner.decide
+
+    def watched(planner: Planner, slot, *others):
+        stood_in = slot.path in planner.users
+        decision = decide(planner, slot, *others)
+        if stood_in and slot.path not in planner.users:
+            lapses.append(slot)
+        return decision
+
+    @on(a=MIRROR, b=PLAYER)
+    async def story(start: Start, a, b) -> None:
+        await b.stop()
+        for machine in a, b:
+            for name in files:
+                (machine.work / "models" / name).write_text(f'"{name}"')
+                virtual_time.touch(machine.work / "models" / name)
+            await rest()
+        await start(b)
+        await rest()
+        assert sorted(await everything(b)) == files
+        assert not lapses
+
+    monkeypatch.setattr(Planner, "decide", watched)
+    story(tmp_path)
+
+
+def test_undated_model_waits_for_the_first_contact(tmp_path, monkeypatch):
+    @on(a=MIRROR | {"command": "start", "may": "all"}, b=MIRROR | PLAYER | {"command": "join"})
+    async def story(start: Start, a, b) -> None:
+        await b.stop()
+        await train(a, "newest")
+        await a.stop(cleanly=True)
+        await train(b, "copied")
+        await start(b)
+        await rest()
+        assert "waits until this node knows" in str(b.peer.status()["problems"])
+        await start(a)
+        await trio.sleep(60)
+        assert "would replace models/a/last" in str(b.peer.status()["problems"])
+
+    monkeypatch.setattr(names, "undated", lambda folder, found: set(found))
+    story(tmp_path)

@@ -478,6 +478,7 @@ class Destination:
         assert record is not None
         if isinstance(outcome, Exception):
             turn.error = outcome
+            self.planner.not_placed(turn.slot)
             return
         self.planner.placed(turn.slot, record)
         if outcome:

@@ -145,6 +145,7 @@ class Attempts:
             inside=share.folder,
             preexisting=seen.preexisting,
             is_undated=seen.preexisting and self.records is not None and name in self.records.undated,
+            follows_ns=None if self.records is None else self.records.follows_ns(name),
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if reference or is_folder else None,
             size=signature.size if is_folder else None,
@@ -199,6 +200,8 @@ class Attempts:
         else:
             seen.done, seen.content = signature, self.deliveries.content_at(real)
             seen.busy, seen.evidence = False, Evidence.HASHES
+            if self.records is not None:
+                self.records.delivered(name)
             self.settling.refused.pop(name, None)
         return True
 
@@ -257,6 +260,8 @@ class Attempts:
             path = f"{self.share.folder / name} "
             text = str(error)
             self.settling.refused[name] = f"it {text.removeprefix(path)}" if text.startswith(path) else text
+            if seen.preexisting and self.records is not None:
+                self.records.refused_at_start(name)
             seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES
         except Exception as error:
             if self.contain is None:

@@ -297,6 +297,9 @@ class Authorship:
             may = ", ".join(certificate.may or ())
             reason = f"{key.origin} may publish only {may}: {certificate.renewal}, with other rights (--may)"
             return PublishRefused(draft.ticket, reason)
+        if draft.is_undated and self.is_blind and certificate.grant is not None:
+            reason = "it may be an old copy, so it waits until this node knows the cluster's models"
+            return PublishRefused(draft.ticket, reason, again=True)
         rival = self._top(key.kind, key.name) if draft.is_undated and stamp != LEFTOVER_STAMP else None
         if rival is not None and rival.origin != key.origin and rival.root != draft.root:
             reason = (
@@ -350,7 +353,9 @@ class Authorship:
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
         draft = draft if known is None else following(known, draft, self._catalog.unlisted(known))
         if known is not None and not KINDS[key.kind].live:
-            draft = with_way_back(known, draft, is_earlier_content=self._flags.was_replaced(key, draft.root))
+            is_earlier = self._flags.was_replaced(key, draft.root)
+            started = self._wall(self._started)
+            draft = with_way_back(known, draft, is_earlier_content=is_earlier, started=started)
         if is_source_gone and KINDS[key.kind].appends:
             known = None  # A log has no epoch to say that it continues none of its versions.
         is_resumed = known is not None and self._resumed.get(key) == draft.life.resumed_at
@@ -373,8 +378,10 @@ class Authorship:
         if self._has_fuller_rival(key, draft.life, draft.size):
             return LEFTOVER_STAMP
         rival = self._top(key.kind, key.name) if draft.life.preexisting else None
-        if rival is not None and rival.origin != key.origin and is_leftover(draft.life, rival):
-            return LEFTOVER_STAMP
+        if rival is not None and rival.origin != key.origin:
+            is_copy = draft.is_undated and (rival.root, rival.metadata) == (draft.root, dict(draft.metadata))
+            if is_copy or is_leftover(draft.life, rival):
+                return LEFTOVER_STAMP
         return self._catalog.stamp_after(key.kind, key.name)
 
     def _has_fuller_rival(self, key: ArtifactKey, life: Life, size: int) -> bool:
@@ -495,7 +502,7 @@ class Authorship:
             return []
         if not copied and (self._had_ended(ours, record) or self._is_from_backup(ours, record)):
             return []
-        return self.publish(draft_of(REPUBLICATION, ours), now)
+        return self.publish(replace(draft_of(REPUBLICATION, ours), follows_ns=0), now)
 
     def _is_from_backup(self, ours: Record, lost: Record) -> bool:
         """Return whether a restored store had published `ours` before `lost`, and not since the restore."""

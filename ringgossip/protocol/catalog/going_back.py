@@ -3,6 +3,9 @@
 That may be deliberate, so it is published. But the next save would displace the one undo copy, which is the
 newest model. For a week, each version therefore names that model, and holders keep it as a second undo copy
 (`protocol/replicas/undo.py`).
+
+The same holds for a new save on a machine that has started without the newest model: its job has resumed
+from an older one, or from nothing.
 """
 
 import shlex
@@ -23,12 +26,24 @@ _MIN_BYTES: Final = 1024  # Pointers and flags often return to an earlier value.
 
 def replaces_model(known: Record, draft: Draft) -> bool:
     """Return whether a scan has found other content in place of a model."""
-    if not (draft.scanned and draft.life.undoable) or known.withdrawn or known.root == draft.root:
+    return draft.scanned and _changes_model(known, draft)
+
+
+def _changes_model(known: Record, draft: Draft) -> bool:
+    if not draft.life.undoable or draft.withdrawn or known.withdrawn or known.root == draft.root:
         return False
     return known.size >= _MIN_BYTES and not (is_bundle(known) or is_note(known.name))
 
 
-def with_way_back(known: Record, draft: Draft, *, is_earlier_content: bool) -> Draft:
+def _skips(known: Record, draft: Draft, started: float) -> bool:
+    """Return whether a save replaces a model from before our start, which its folder has not had since."""
+    before = known.life
+    if draft.follows_ns is None or not _changes_model(known, draft) or before.offloaded:
+        return False
+    return before.published_at < 1000 * started and draft.follows_ns < before.modified_ns
+
+
+def with_way_back(known: Record, draft: Draft, *, is_earlier_content: bool, started: float) -> Draft:
     """Name in a draft the version from which its file last went back, if that is still to be kept."""
     before, now = known.life, draft.life.published_at
     sequence, at = before.went_back_from, before.went_back_at
@@ -38,6 +53,8 @@ def with_way_back(known: Record, draft: Draft, *, is_earlier_content: bool) -> D
     is_undone = draft.metadata.get(ROLLBACK_OF) == f"{known.origin}@{sequence}"
     if goes_back:
         sequence, at = sequence if is_second_try else known.sequence, now
+    elif _skips(known, draft, started) and now >= at + _DAY:  # A second reboot must not displace that model.
+        sequence, at = known.sequence, now
     elif draft.withdrawn or is_undone or not is_recent:
         sequence, at = 0, 0
     return replace(draft, life=draft.life._replace(went_back_from=sequence, went_back_at=at))
@@ -51,7 +68,8 @@ def warning(record: Record, wall: float) -> Problem | None:
     command = f"rollback {record.kind} {shlex.quote(record.name)} --to {life.went_back_from}"
     return problem(
         "model_went_back",
-        f"an older file has replaced version {life.went_back_from} of {record.key.text}, as after a restore",
+        f"version {life.went_back_from} of {record.key.text} was replaced by an older file, or by one that "
+        "was saved without it, as after a restore",
         f"if that was a mistake, run `ringgossip {command} --origin {record.origin}`; "
         "nodes that had that version keep it for a week, if they have room",
     )

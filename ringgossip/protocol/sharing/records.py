@@ -46,6 +46,7 @@ class ShareRecords:
         self._last_models: dict[str, Record] = {}  # by template
         self._checkpoints: dict[str, str] = {}  # our folders that have parts: artifact name -> file name
         self._earlier_folders: set[str] = set()  # published from here before the start
+        self._mtimes: dict[str, int] = {}  # of each model that the folder has had since the start
 
     def _record(self, name: str) -> Record | None:
         return self._query.record(ArtifactKey(self._share.kind, self._core.name, name))
@@ -188,6 +189,8 @@ class ShareRecords:
             if name in done and not self._share.as_:
                 seen.content = self.as_target(name)
             settling.seen.setdefault(name, seen)
+            if self._share.kind == "models" and name not in done:
+                self._mtimes[name] = settling.scanner.modified(name, signature)
 
     def _possible_versions(self, settling: Settling, found: Mapping[str, Signature]) -> list[str]:
         """With `as:`, all files are versions of one name. Return those that may be unpublished."""
@@ -229,10 +232,25 @@ class ShareRecords:
         """Note the record that a file was published with or, if `is_leftover`, that it did not displace."""
         if record.kind == "models":
             self._last_models[template(record.name)] = record
+            self._mtimes[record.name] = 0 if is_leftover else record.life.modified_ns
         if record.life.parts:
             self._checkpoints[record.name] = file
         if is_leftover or (record.stamp == LEFTOVER_STAMP and self._fuller_rival(record) is None):
             self._leftovers[record.name] = file, record
+
+    def delivered(self, name: str) -> None:
+        """Note that a file in the folder is a delivery."""
+        if self._share.kind == "models" and (record := self.counting(name)) is not None:
+            self._mtimes[name] = record.life.modified_ns
+
+    def refused_at_start(self, name: str) -> None:
+        """Note that no job can have resumed from a file, such as the stump of a killed save."""
+        self._mtimes.pop(name, None)
+
+    def follows_ns(self, name: str) -> int | None:
+        """Return `Draft.follows_ns` for a file, if it would replace a model of ours."""
+        is_followed = self._share.kind == "models" and not self._share.as_ and self.is_counting(name)
+        return self._mtimes.get(name, 0) if is_followed else None
 
     def backdate(self, record: Record, since: float) -> None:
         """Carry the age of a file's oldest change over to the version that publishes it."""
