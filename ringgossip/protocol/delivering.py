@@ -227,7 +227,8 @@ class Planner:
                     self.may_have_older[slot] = None
             if not is_delivered:
                 self._bare_since[slot] = since
-                due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
+                is_coming = belongs_to(newest, record) or (entry is None and slot in self._behind_bundle)
+                due = since + (_BUNDLE_SECONDS if is_coming else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(slot) or self._shards.has_index(slot)
         links = may_link(rule, mirrored) or (mirrored and self._stays_a_link(record, rule))

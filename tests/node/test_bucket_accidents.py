@@ -244,6 +244,22 @@ async def test_wait_warns_of_a_step_without_its_optimizer(start: Start, a) -> No
 
 
 @on(a=MIRROR)
+async def test_restored_model_waits_for_its_own_checksum(start: Start, a) -> None:
+    nas = await add_bucket(start, a)
+    for text in "12":
+        await save(a, "models/best", "models/best.sha256", text=text)
+    await a.stop()
+    restore(a)
+    newest = min(nas.glob(f"records/{hash_of('best')}/*"))
+    for lost in (newest, *a.work.glob("models/best*")):
+        lost.unlink()
+    with patch("ringgossip.node.delivery.destination._OLDER_SECONDS", 20.0):  # a slow search
+        await start(a)
+        await a.peer.wait_for_all("models")
+    assert (a.work / "models/best.sha256").read_text() == "1"
+
+
+@on(a=MIRROR)
 async def test_wait_warns_of_half_a_step_folder(start: Start, a) -> None:
     full = [f"models/step{step}/{file}.pt" for step in (8, 9) for file in ("net", "optimizer")]
     await save(a, *full, "models/step8/eval.txt", "models/step10/net.pt")
