@@ -53,6 +53,7 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
         ("net/{0}.pt", "optim/{0}.pt", 0, "", True),
         ("v{0}/{1}1234567.pt", "v{0}/optimizer.pt", 0, "v1/", True),
         ("step{0}/rank0.pt", "step{0}/rank1.pt", 1, "step1/", True),
+        ("step{0}/state_0.pt", "step{0}/state_1.pt", 1, "step1/", True),
         ("v50/step{0}_rank0.pt", "v50/step{0}_rank1.pt", 1, "", True),
     ],
 )

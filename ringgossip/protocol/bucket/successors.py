@@ -17,6 +17,7 @@ from typing import Final
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.checkpoints import (
     all_series,
+    is_of_one_rank,
     is_step_folder,
     kin_of,
     kin_series,
@@ -242,14 +243,19 @@ def _labels(record: Record) -> list[int | bytes | str]:
 @lru_cache(4096)
 def _spread_labels(name: str) -> tuple[str, ...]:
     """Return the labels by which the files of a save find each other across authors and folders."""
-    return tuple(filter(None, (_job_label(name) if names_a_rank(name) else "", _siblings_label(name))))
+    step = step_of_job(name)
+    is_share = names_a_rank(name) or (_is_one_step(step) and is_of_one_rank(name.removeprefix(step)))
+    return tuple(filter(None, (_job_label(name) if is_share else "", _siblings_label(name))))
 
 
 def _job_label(name: str) -> str:
     """Return the label of a step, for all ranks. A folder like `resnet50` may hold many steps."""
     step = step_of_job(name)
-    is_one_step = is_step_folder(basename(step)) or last_file(step) is not None
-    return f"\0{step}" if is_one_step else f"\0{step}{step_of_file(step_of_job(basename(name)))}"
+    return f"\0{step}" if _is_one_step(step) else f"\0{step}{step_of_file(step_of_job(basename(name)))}"
+
+
+def _is_one_step(folder: str) -> bool:
+    return is_step_folder(basename(folder)) or last_file(folder) is not None
 
 
 def _siblings_label(name: str) -> str:
