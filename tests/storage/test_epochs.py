@@ -444,3 +444,29 @@ def test_replaced_rows_and_those_of_an_aborted_game_are_no_deletion(tmp_path: Pa
     replace = "REPLACE INTO notes SELECT * FROM notes WHERE name IN ({})".format
     taken = snapshots_after(tmp_path, PLAYING + notes, abort, replace("5, 200"), replace(6))
     assert not any(snapshot.deletion.games for snapshot in taken)
+
+
+TIMED = EPISODES.replace("NULL", f"{10**18} + i * {10**9}")
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "games"),
+    [
+        (TIMED, "DELETE FROM episodes WHERE priority = 3", 1),
+        (TIMED, "DELETE FROM episodes WHERE priority <= 20", 20),
+        (EPISODES + QUEUE + "INSERT INTO queue(rowid) VALUES(3600000)", "DELETE FROM episodes", 100),
+        (EPISODES + QUEUE + "INSERT INTO queue(rowid) VALUES(3600000)", "DELETE FROM queue", 0),
+    ],
+    ids=range(4),
+)
+def test_gaps_between_rowids_are_no_rows(tmp_path: Path, before: str, change: str, games: int) -> None:
+    first, second = snapshots_after(tmp_path, before, change)
+    assert first.rows == 100 and second.deletion.games == pytest.approx(games, rel=0.05)
+
+
+def test_game_that_is_saved_again_keeps_its_game_id() -> None:
+    schema = "CREATE TABLE games(id INTEGER PRIMARY KEY AUTOINCREMENT, game_id UNIQUE, body);"
+    schema += fill_sql("games", "NULL, 'game' || i, randomblob(99)")
+    again = "REPLACE INTO games SELECT NULL, game_id, body FROM games WHERE id > 195"
+    assert not verdict(schema, again, seen=Continuity.FOLLOWED)
+    assert verdict(schema, "DELETE FROM games WHERE id > 195", seen=Continuity.FOLLOWED)

@@ -49,6 +49,7 @@ from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
     Sample,
     add_census,
+    count_rows,
     deleted_rows,
     emptied_games,
     file_identity,
@@ -115,6 +116,7 @@ class _Examiner:
             count = cache(partial(self._known.rows.count_up_to, database, read))
         self.counts, runs = _count(self._known.path, database, self._known.counter, read)
         sample = take_sample(database, self._file)
+        count_rows(sample, count)
         self.rows = (sample.largest_table or Sample()).rows
         self._finished = None
         if runs is not None:

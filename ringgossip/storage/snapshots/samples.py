@@ -27,7 +27,7 @@ import os
 import sqlite3
 from collections.abc import Callable, Sequence
 from enum import Enum, IntEnum, auto
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -38,13 +38,14 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds.games import Queryable, uri_of
 from ringgossip.storage.snapshots.roster import IN_PROGRESS, Run, Summary, quoted, read_game
+from ringgossip.storage.snapshots.row_counts import count_up_to
 
 _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
 _REWOUND: Final = 2  # The owner may edit or delete its last game; the loss of this many means a restore.
 _FLAG_VALUES: Final = 2  # A column with no more different values in the sample counts as a flag.
 _PAYLOAD_BYTES: Final = 65  # longer than an id, a time or a hash
-_MAX_ROWS: Final = 2**30  # Rowids that are further apart do not count rows.
+_MAX_ROWS: Final = 2**30  # Rowids that are further apart are times, or random.
 _MAX_TABLES: Final = 64
 _MIN_TABLE_SHARE: Final = 0.1  # of the largest table's bytes. A smaller table is taken for a queue or a log.
 _MOVES: Final = 16  # The last moves are compared, because many games share an opening.
@@ -107,10 +108,13 @@ class Sample(msgspec.Struct, array_like=True):
     others: "list[Sample]" = []  # with `games` but without `game_moves`: a sample of each other table
     census: _Census | None = None  # of a large table, or of `games` beside one
     moves_rows: bool = False  # A row was seen to get a new rowid, as with `INSERT OR REPLACE`.
+    counted: int | None = None  # see `count_rows`
 
     @property
     def rows(self) -> int:
-        """An estimate of the table's rows."""
+        """The table's rows, or an estimate."""
+        if self.counted is not None:
+            return self.counted
         return len(self.games or ()) if self.rowids is None else self.rowids[1] - self.rowids[0] + 1
 
     @property
@@ -223,6 +227,13 @@ def emptied_games(database: Queryable, earlier: Sample) -> Run:
     return found
 
 
+def count_rows(sample: Sample, count: CountUpTo) -> None:
+    """Count the tables whose sizes are compared. Their rowids may have any gaps, as times do."""
+    for table in [sample, *sample.others] if sample.others else sample.tables or []:
+        with contextlib.suppress(sqlite3.Error):  # WITHOUT ROWID
+            table.counted = count(table.table, 2**63 - 1)
+
+
 def add_census(sample: Sample, count: CountUpTo) -> None:
     """Count the rows of the large tables, for `deleted_rows` of the next version."""
     tables = sample.large_tables
@@ -274,7 +285,9 @@ def deleted_rows(
 def has_rows_of_its_own(old: Path, others: Sequence[Path], stop: Callable[[], bool] = lambda: False) -> bool:
     """Return whether a key or sampled row of a large table is in no other copy. Raises `sqlite3.Error`."""
     with open_copy(old) as database:
-        tables = take_sample(database, "").large_tables
+        sample = take_sample(database, "")
+        count_rows(sample, partial(count_up_to, database))
+    tables = sample.large_tables
     by_copy = []
     for other in others:
         with open_copy(other) as database:
@@ -326,6 +339,8 @@ def open_copy(path: Path) -> "contextlib.closing[sqlite3.Connection]":
 def _sample_games(database: Queryable, file: str, others: list[str]) -> Sample:
     sample = _describe(database, file, "games")
     moves = {name.lower() for name, _ in _columns(database, "game_moves")}
+    if _is_known_by_game_id(database, moves):
+        sample.key = ["game_id"]  # `INSERT OR REPLACE` gives a game another surrogate key.
     links = [name for name in ("game_id", *sample.key) if name.lower() in moves]
     if links and {"move_number", "move_json"} <= moves:
         if len(sample.key) == 1 and sample.key != ["rowid"] and _is_indexed(database, "game_moves", links[0]):
@@ -337,6 +352,21 @@ def _sample_games(database: Queryable, file: str, others: list[str]) -> Sample:
             _measure(database, sample)
             sample.others = [_sample_table(database, file, name) for name in others]
     return _filled(database, sample)
+
+
+def _is_known_by_game_id(database: Queryable, columns_of_moves: set[str]) -> bool:
+    """Return whether each game has a unique `game_id` beside its primary key, and any moves refer to that."""
+    unique = """SELECT 1 FROM pragma_index_list('games') AS list, pragma_index_info(list.name) AS info
+                WHERE list."unique" AND NOT list.partial AND list.origin != 'pk'
+                GROUP BY list.name HAVING count(*) = 1 AND lower(info.name) = 'game_id'"""
+    if not database.execute(unique).fetchall():
+        return False
+    if database.execute("SELECT 1 FROM games WHERE game_id IS NULL LIMIT 1").fetchall():
+        return False
+    if "game_id" not in columns_of_moves:
+        return not columns_of_moves
+    linked = "SELECT 1 FROM games WHERE game_id = (SELECT game_id FROM game_moves LIMIT 1)"
+    return bool(database.execute(linked).fetchall())
 
 
 def _sample_table(database: Queryable, file: str, table: str) -> Sample:
@@ -351,7 +381,7 @@ def _measure(database: Queryable, sample: Sample) -> None:
     sample.row_bytes = 1 + sum(length or 0 for row in rows for length in row) // max(1, len(rows))
     with contextlib.suppress(sqlite3.OperationalError):  # WITHOUT ROWID
         first, last = _rowid_range(database, sample.table)
-        if isinstance(first, int) and isinstance(last, int) and last - first < _MAX_ROWS:
+        if isinstance(first, int) and isinstance(last, int) and last - first < max(first, _MAX_ROWS):
             sample.rowids = first, last
 
 
@@ -456,7 +486,7 @@ def _deleted_from(
     if before.rowids is None or after.rowids is None or after.rowids < before.rowids:
         return Deletion(lost, sequence) if lost and not only_window else NO_DELETION  # Rowids may be reused.
     first, last = before.rowids
-    oldest_deleted = min(after.rowids[0] - first, _MAX_ROWS)
+    oldest_deleted = min(math.ceil((after.rowids[0] - first) * before.rows / (last - first + 1)), _MAX_ROWS)
     after.kept_up_to = before.kept_up_to
     is_window = oldest_deleted > 0 and is_lost == sorted(is_lost)
     if not lost or (only_window and not is_window):
