@@ -14,6 +14,7 @@ from waiting import until
 
 from ringgossip.content.descent import ROWS as ROWS_FACT
 from ringgossip.content.record import JSONL_EPOCH, Record
+from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.incoming import partial
 from ringgossip.storage.index import tables
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
@@ -470,3 +471,28 @@ def test_game_that_is_saved_again_keeps_its_game_id() -> None:
     again = "REPLACE INTO games SELECT NULL, game_id, body FROM games WHERE id > 195"
     assert not verdict(schema, again, seen=Continuity.FOLLOWED)
     assert verdict(schema, "DELETE FROM games WHERE id > 195", seen=Continuity.FOLLOWED)
+
+
+def test_snapshot_stays_for_an_equal_database_that_is_being_published(tmp_path: Path) -> None:
+    run(path := tmp_path / "a.db", RESULTS)
+    with Store.open(tmp_path / "data") as store:
+        first = publish(store, path, "games")
+        snapshot = store.path_of(first)
+        prepared = store.prepare("games", path, "b.db")
+        store.drop(first)
+        assert snapshot.exists()
+        store.discard(prepared)
+        assert not snapshot.exists()
+
+
+def test_database_that_leaves_during_its_snapshot_is_no_disk_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_source(helper: SnapshotHelper, source: Path, destination: Path, **options: Any) -> None:
+        source.unlink()
+        raise StoreError("the snapshot failed")
+
+    monkeypatch.setattr(SnapshotHelper, "snapshot", lose_source)
+    run(path := tmp_path / "a.db", RESULTS)
+    with Store.open(tmp_path / "data") as store, pytest.raises(ArtifactRefused):
+        store.prepare("games", path, path.name, inside=tmp_path)

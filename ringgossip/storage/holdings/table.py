@@ -5,6 +5,7 @@ it, even if it is no longer the copy of any version.
 """
 
 import re
+from collections.abc import Callable
 from threading import RLock
 from typing import Final
 
@@ -47,6 +48,8 @@ class PlaceTable:
         self._deltas: list[Place] = []  # the few places that are deltas; may include dropped ones
         # Delta base for each artifact: (root, time superseded).
         self._previous: dict[ArtifactKey, tuple[bytes, float]] = {}
+        # Whether a version that is not signed yet will use this place. Must take no lock.
+        self.is_prepared: Callable[[Place], bool] = lambda _: False
 
     def places(self, root: bytes) -> list[Place]:
         """Return the places that store a root, with users' own files last."""
@@ -142,7 +145,7 @@ class PlaceTable:
     def _unlink(self, record: Record, place: Place) -> bool:
         if record in place.records:
             place.records.remove(record)
-        if place.records or self._is_base(place.root):
+        if place.records or self._is_base(place.root) or self.is_prepared(place):
             return False
         known = self._contents.get(place.root, [])
         if place in known:
@@ -279,6 +282,7 @@ class PlaceTable:
         with self._lock:
             known = self._contents.get(root, [])
             idle = [] if self._is_base(root) else [place for place in known if not place.records]
+            idle = [place for place in idle if not self.is_prepared(place)]
             for place in idle:
                 known.remove(place)
             if not known:

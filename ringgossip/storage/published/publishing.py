@@ -142,6 +142,14 @@ class Publishing:
         self._unwritten: WeakValueDictionary[str, Pending[None]] = WeakValueDictionary()
         self._lock = Lock()
         self._expanding = Lock()
+        holdings.table.is_prepared = self._is_prepared
+
+    def _is_prepared(self, place: Place) -> bool:
+        """Equal databases share a snapshot, whose other versions may be dropped before ours is signed."""
+        if place.kind is not PlaceKind.SNAPSHOT:
+            return False
+        is_in_hand = place in list(self._in_hand.values())  # It moves from here to `_waiting`.
+        return is_in_hand or any(waiting.place is place for waiting in list(self._waiting.values()))
 
     def prepare(
         self,
@@ -280,6 +288,8 @@ class Publishing:
             if self._is_being_prepared(place):
                 return
         if place in self.holdings.table.places(place.root):
+            if place.kind is PlaceKind.SNAPSHOT and not place.records:
+                self.holdings.copies.clear_base(place.root)
             return
         self.holdings.files.forget(place)
         self.live.settled(place)
@@ -611,16 +621,20 @@ class Publishing:
         write = partial(self.live.helper.snapshot, readable, earlier=earlier, may_pass=reading.may_pass)
         write = partial(write, version=(name, 0 if last is None else last.sequence))
         write = partial(write, stray_wal=reading.stray_wal)
-        snapshot = self.live.take(
-            (rules.name, name),
-            None if reading.moved_to else path,
-            write,
-            _whole_size(readable),
-            rules.chunk_size,
-            root,
-            still,
-            recycle,
-        )
+        try:
+            snapshot = self.live.take(
+                (rules.name, name),
+                None if reading.moved_to else path,
+                write,
+                _whole_size(readable),
+                rules.chunk_size,
+                root,
+                still,
+                recycle,
+            )
+        except StoreError:
+            still()  # The disk is not to blame for a file that has left.
+            raise
         place = self._keep_snapshot(snapshot, path, root, progress)
         taken = snapshot.taken
         inspection = taken.inspection() if rules.has_games else inspection
