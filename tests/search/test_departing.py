@@ -2,9 +2,11 @@
 
 import os
 from pathlib import Path
+from unittest import mock
 
 import trio
 
+from ringgossip.node.sharing.attempts import Attempts
 from tests.search.files import labels_in
 from tests.search.machine import Machine
 from tests.search.test_delivering import MODELS, Start, on
@@ -54,6 +56,27 @@ async def test_last_games_arrive_from_files_that_have_left(start: Start, a: Mach
     assert (b.work / "games/a/l.jsonl").read_text() == "[1]\n[2]\n"
     assert open_files(a.work) == [str(rotated)]
     assert not warnings(a)
+
+
+@on(**PAIR)
+async def test_file_that_was_empty_is_followed_until_it_is_compressed(
+    start: Start, a: Machine, b: Machine
+) -> None:
+    path, away = a.work / "games/l.jsonl", a.work / "l.jsonl"
+    publish = Attempts.publish_departed
+
+    async def delete_first(attempts: Attempts, name: str, readable_at: Path) -> str:
+        away.unlink(missing_ok=True)
+        return await publish(attempts, name, readable_at)
+
+    path.touch()
+    await trio.sleep(5)
+    with mock.patch.object(Attempts, "publish_departed", delete_first):
+        path.write_text("[1]\n")
+        path.rename(away)
+        await trio.sleep(15)
+    assert (b.work / "games/a/l.jsonl").read_text() == "[1]\n"
+    assert not warnings(a) and not open_files(a.work)
 
 
 @on(**PAIR)

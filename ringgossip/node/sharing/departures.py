@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 from heapq import nlargest
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -77,13 +78,14 @@ class Departures:
         self._found: Mapping[str, Signature] = {}
         self._files: dict[str, _File] = {}  # the one that changed last is last
         self._leaving: list[_File] = []
-        self._departures: list[_Departure] = []
+        self._departures: list[tuple[_Departure, _File]] = []
         self._unpublished: dict[_Departure, float] = {}  # with the time of the failure
 
     def scanned(self, found: dict[str, Signature]) -> None:
         """Note the files that have left, and hold those that have changed. Blocks."""
-        changed = [name for name in found if found[name] != self._found.get(name)]
-        self._found = dict(found)
+        files = self._empty_files() | found
+        changed = [name for name in files if files[name] != self._found.get(name)]
+        self._found = dict(files)
         for name, file in list(self._files.items()):
             seen = self._attempts.settling.seen.get(name)
             done = None if seen is None else seen.done
@@ -94,18 +96,27 @@ class Departures:
             del self._files[name]
             if fate is _Fate.LEFT:
                 self._leaving.append(file)
-                self._departures.append(self._departure(name, file))
+                self._departures.append((self._departure(name, file), file))
             else:
                 self._note_stray_wal(name, file)
         self._attempts.stray_wals.scanned(self._attempts.scanner.top, found)
-        for name in reversed(nlargest(_MAX_FILES, changed, key=lambda name: found[name].mtime)):
+        files.update(found)
+        for name in reversed(nlargest(_MAX_FILES, changed, key=lambda name: files[name].mtime)):
             with suppress(OSError):
-                self._follow(name, found[name])
+                self._follow(name, files[name])
         self._unpublished = {
             departure: at
             for departure, at in self._unpublished.items()
             if departure.location is None or inode_at(departure.location) == departure.inode
         }
+
+    def _empty_files(self) -> dict[str, Signature]:
+        """A writer that buffers may fill its file only when it closes it, just before the move."""
+        files = {}
+        for name in self._attempts.scanner.odd.empty:
+            with suppress(OSError):
+                files[name] = Signature.of((self._folder / name).lstat())
+        return files
 
     def _note_stray_wal(self, name: str, file: _File) -> None:
         is_reused = inode_at(self._folder / name) is not None
@@ -172,18 +183,27 @@ class Departures:
     async def publish(self) -> None:
         """Publish the files that the last scan has missed, and let them go."""
         while self._departures:
-            departure = self._departures.pop(0)
-            if self._is_done(departure):
-                continue
-            obstacle = departure.obstacle
-            if departure.readable_at is not None:
-                obstacle = await self._attempts.publish_departed(departure.name, departure.readable_at)
-            if obstacle:
-                failed = departure._replace(obstacle=obstacle)
+            failed = await self._publish(*self._departures.pop(0))
+            if failed is not None:
                 put_newest(self._unpublished, failed, trio.current_time(), _MAX_WARNINGS)
                 log.warning("%s", self._problem(failed).text)
         if self._leaving:
             await self._attempts.workers.call(self._leaving.clear)
+
+    async def _publish(self, departure: _Departure, file: _File) -> _Departure | None:
+        """Return the departure with its obstacle, if there is one."""
+        if self._is_done(departure):
+            return None
+        while departure.readable_at is not None:
+            obstacle = await self._attempts.publish_departed(departure.name, departure.readable_at)
+            if not obstacle:
+                return None
+            # It may have been moved again since the scan, or compressed and deleted.
+            current = await self._attempts.workers.call(partial(self._departure, departure.name, file))
+            if current.location == departure.location:
+                return departure._replace(obstacle=obstacle)
+            departure = current
+        return departure
 
     def _is_done(self, departure: _Departure) -> bool:
         """Return whether the file's last state needs no attempt."""
