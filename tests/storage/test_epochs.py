@@ -496,3 +496,11 @@ def test_database_that_leaves_during_its_snapshot_is_no_disk_error(
     run(path := tmp_path / "a.db", RESULTS)
     with Store.open(tmp_path / "data") as store, pytest.raises(ArtifactRefused):
         store.prepare("games", path, path.name, inside=tmp_path)
+
+
+@pytest.mark.parametrize("rows", [500, 5000])
+def test_log_does_not_hide_a_table_without_rowids(tmp_path: Path, rows: int) -> None:
+    before = "CREATE TABLE episodes(id PRIMARY KEY, body) WITHOUT ROWID; CREATE TABLE log(line);"
+    before += fill_sql("episodes", "i, randomblob(9)", rows) + fill_sql("log", "randomblob(40)", rows)
+    _, taken = snapshots_after(tmp_path, before, "DELETE FROM episodes")
+    assert taken.deletion.games

@@ -46,6 +46,7 @@ _REWOUND: Final = 2  # The owner may edit or delete its last game; the loss of t
 _FLAG_VALUES: Final = 2  # A column with no more different values in the sample counts as a flag.
 _PAYLOAD_BYTES: Final = 65  # longer than an id, a time or a hash
 _MAX_ROWS: Final = 2**30  # Rowids that are further apart are times, or random.
+_MAX_SCANNED: Final = 1024  # rows of a table WITHOUT ROWID. With as many, it may have any size.
 _MAX_TABLES: Final = 64
 _MIN_TABLE_SHARE: Final = 0.1  # of the largest table's bytes. A smaller table is taken for a queue or a log.
 _MOVES: Final = 16  # The last moves are compared, because many games share an opening.
@@ -127,7 +128,11 @@ class Sample(msgspec.Struct, array_like=True):
         """Other than `games`. A few rows are taken for settings or a state."""
         tables = [table for table in self.tables or self.others if table.rows >= _SPREAD]
         largest = max(table.size for table in (self, *tables))
-        return [table for table in tables if table.size >= _MIN_TABLE_SHARE * largest]
+        return [table for table in tables if table.has_any_size or table.size >= _MIN_TABLE_SHARE * largest]
+
+    @property
+    def has_any_size(self) -> bool:
+        return self.rowids is None and self.counted == _MAX_SCANNED
 
     @property
     def largest_table(self) -> "Sample | None":
@@ -379,8 +384,12 @@ def _measure(database: Queryable, sample: Sample) -> None:
     lengths = ", ".join(f"length({_column(name)})" for name in sample.columns)
     rows = database.execute(f"SELECT {lengths} FROM {quoted(sample.table)} AS t LIMIT {_SPREAD}").fetchall()
     sample.row_bytes = 1 + sum(length or 0 for row in rows for length in row) // max(1, len(rows))
-    with contextlib.suppress(sqlite3.OperationalError):  # WITHOUT ROWID
+    try:
         first, last = _rowid_range(database, sample.table)
+    except sqlite3.OperationalError:  # WITHOUT ROWID
+        query = f"SELECT count(*) FROM (SELECT 1 FROM {quoted(sample.table)} LIMIT {_MAX_SCANNED})"
+        [sample.counted] = database.execute(query).fetchone()
+    else:
         if isinstance(first, int) and isinstance(last, int) and last - first < max(first, _MAX_ROWS):
             sample.rowids = first, last
 
