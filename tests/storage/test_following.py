@@ -242,7 +242,7 @@ def test_repeated_attempt_yields_to_a_truncating_checkpoint(live):
 
 def test_frames_of_an_open_transaction_are_not_copied(live):
     live.run(update(1), "BEGIN; UPDATE games SET body = 0")
-    source._copy_journal(wal := Path(f"{live.path}-wal"), copy := live.copies / "wal")
+    source._copy_journal(wal := Path(f"{live.path}-wal"), copy := live.copies / "copy-wal")
     assert copy.stat().st_size == 32 + 24 + 4096 < wal.stat().st_size
     live.snapshot()
 
