@@ -76,6 +76,9 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
     newest = max((state.st_mtime_ns for state in files.values()), default=0)
     if has_last_file and files[expected.last_file].st_mtime_ns == newest:
         return parts  # Its writer got to the end: this run saves less, such as only an adapter.
+    largest = max(files.values(), key=lambda state: state.st_size, default=None)
+    if largest is not None and _is_linked_since(top, largest.st_mtime_ns):
+        return parts  # A program moves its link after the save. The earlier target has a name of its own.
     # If some files are still those of the last version, the user has removed the others.
     is_saved_anew = all(state.st_mtime_ns > before.life.modified_ns for state in files.values())
     if is_saved_anew and yields_to(parts, size, before):
@@ -87,6 +90,12 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
         if listing.size < BULK * before.size:
             raise _stump(top, expected, f"is smaller than version {before.sequence}")
     return parts
+
+
+def _is_linked_since(top: Path, modified_ns: int) -> bool:
+    with suppress(OSError):
+        return top.is_symlink() and top.lstat().st_mtime_ns >= modified_ns
+    return False
 
 
 def _read(path: Path) -> _Contents:

@@ -15,15 +15,17 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
-from ringgossip.content.checkpoints import names_a_rank
+from ringgossip.content.checkpoints import is_log, names_a_rank
 from ringgossip.content.joint_saves import optimizer_stem
 from ringgossip.content.kinds.distcp import METADATA
+from ringgossip.content.parts import BULK, is_note
 from ringgossip.content.pointers import Target
 from ringgossip.content.shards import INDEXES, Save, index_of, save_of, shard_count, shard_names
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Settling
 
 MAX_POINTER_BYTES: Final = 1024
+_RANKS_APART_NS: Final = 30 * 10**9  # `status` advises touching a file only after this long.
 
 
 class _Unknown(Enum):
@@ -48,8 +50,14 @@ def _folder_of(name: str) -> str:
 
 
 def _may_be_a_part(name: str) -> bool:
-    """At the top of a mirror, only the files of ranks are known to belong together."""
-    return bool(_folder_of(name)) or names_a_rank(name)
+    """At the top of a mirror, only the files of ranks and optimizers are known to belong to others."""
+    return bool(_folder_of(name)) or optimizer_stem(name) is not None
+
+
+def _may_belong_to(name: str, stump: str) -> bool:
+    if _folder_of(name):
+        return True
+    return names_a_rank(name) if names_a_rank(stump) else name.startswith(optimizer_stem(stump) or "")
 
 
 class References:
@@ -106,7 +114,7 @@ class References:
             elif metadata := self._awaited_metadata(name, found):
                 reasons[name] = f"it was saved again without {metadata}; if the save is whole, touch that"
             elif stump is not None and self._waits_for(name, stump, found):
-                reasons[name] = f"it was saved before {stump}, which is refused; to publish it, touch it"
+                reasons[name] = f"it was saved with {stump}, which is refused; to publish it, touch it"
         return reasons
 
     def _stumps_by_folder(self, found: Mapping[str, Signature]) -> dict[str, str]:
@@ -126,13 +134,15 @@ class References:
         whole = self._records.counting(stump)
         if before is None or whole is None or name in self._settling.refused:
             return False
-        if not _may_be_a_part(name):
+        if not _may_belong_to(name, stump):
             return False
         if optimizer_stem(stump) == "" and self._settling.is_untried(stump, found[stump]):
             return False  # It is saved again, and `joining.py` publishes both or neither.
         if 2 * whole.size < before.size or self._settling.never_settles(stump):
             return False  # A marker or a log must not hold back the weights.
-        return found[name].mtime <= found[stump].mtime
+        are_ranks = all(names_a_rank(posixpath.basename(file)) for file in (name, stump))
+        lag = _RANKS_APART_NS if are_ranks else 0  # The other ranks go on writing when one is killed.
+        return found[name].mtime <= found[stump].mtime + lag
 
     def _is_partly_saved(self, shard: str, index: str, found: Mapping[str, Signature]) -> bool:
         record = self._records.counting(index)
@@ -190,10 +200,27 @@ class References:
         files = self._named_by(pointer, text)
         if not files:  # After a restart, the target of an unchanged pointer may have been deleted.
             return self._records.target_then(pointer, self._settling.modified(pointer))
+        files = self._without_bystanders(files)
         # Of a folder whose files travel singly, the largest usually arrives last.
         files.sort(key=lambda name: (self._settling.seen[name].signature.size, name))
         contents = self._contents(files)
         return contents[-1] if isinstance(contents, list) else contents
+
+    def _without_bystanders(self, files: list[str]) -> list[str]:
+        """Leave out logs and markers. They may never be published, and readers would keep an old target."""
+        settling = self._settling
+        total = sum(settling.seen[name].signature.size for name in files)
+
+        def is_bystander(name: str) -> bool:
+            seen = settling.seen[name]
+            file = posixpath.basename(name)
+            if is_log(file) or is_note(file):
+                return True
+            if not seen.signature.size:
+                return seen.done == seen.signature and not seen.is_stump
+            return settling.never_settles(name) and seen.signature.size < (1 - BULK) * total
+
+        return [name for name in files if not is_bystander(name)] or files
 
     def _named_by(self, pointer: str, text: str) -> list[str]:
         """Return the names of the checkpoint that a pointer's text means, by its path or its number."""
