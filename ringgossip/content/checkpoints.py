@@ -25,12 +25,18 @@ _STEP: Final = re.compile(r"(?<![a-z])(step|epoch|iter|iteration|checkpoint|ckpt
 _ONE_STEP: Final = re.compile(
     r"([-_]?(step|epoch|ep|iter|iteration|checkpoint|ckpt)[-_=]?\d+)+", re.IGNORECASE
 )
+_HAS_STEP: Final = re.compile(rf"(?<![a-z]){_ONE_STEP.pattern}(?![a-z\d])", re.IGNORECASE)
 _MEASURED: Final = re.compile(rf"(?<![a-z])({_METRIC}|lr)[-_=]*\d+([._]\d+)?(e-\d+)?", re.IGNORECASE)
 _FSDP_PART: Final = re.compile(r"(pytorch_model_fsdp|optimizer)_\d+")  # in one checkpoint of accelerate
 _LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
 _RANK: Final = re.compile(r"rank[-_=]?\d+", re.IGNORECASE)
 _RANK_OF_JOB: Final = re.compile(rf"{_RANK.pattern}|__\d+_\d+\.distcp$", re.IGNORECASE)
+_MEMBER: Final = re.compile(
+    r"(?<![a-z\d])(?:(?:shard|fold|seed|player|agent|worker|expert)[-_=]?\d{1,3}|\dp)(?![a-z\d])",
+    re.IGNORECASE,
+)
+_DAY: Final = re.compile(r"20[2-9]\d-?[01]\d-?[0-3]\d(?<!00)")
 _STAGING: Final = re.compile(r"(?<=\d)[-_]te?mp(?=/)|(?<![^/])te?mp[-_](?=[^/]*\d/)")
 _FIRST_WORD: Final = re.compile(r"[^\W\d_]*")
 _EXTENSION: Final = re.compile(r"\.[a-z][a-z\d]*$|/$")
@@ -82,6 +88,17 @@ def step_of(name: str) -> str:
     return _SHARD_NUMBER.sub("*", name)
 
 
+def step_folder_of(name: str) -> str:
+    """Return the folder of the one step that a name is in, like `run/step_5`; empty in doubt."""
+    folder = step_of(name)
+    title = folder.rpartition("/")[2]
+    is_a_step = is_step_folder(title) or _HAS_STEP.search(title)
+    is_a_run = _DAY.search(title) or _STEP.search(name.rpartition("/")[2])
+    if is_a_run or not is_a_step:
+        return ""
+    return folder if name.removesuffix("/").startswith(f"{folder}/") else ""
+
+
 def names_a_rank(name: str) -> bool:
     """Return whether a path has the number of a rank, like `model-rank-1.pth` and `__1_0.distcp`."""
     return _RANK_OF_JOB.search(name) is not None
@@ -89,7 +106,22 @@ def names_a_rank(name: str) -> bool:
 
 def step_of_job(name: str) -> str:
     """Like `step_of`, but the same for all ranks, even if each has a folder of its own."""
-    return step_of(_RANK_OF_JOB.sub("rank", name)).removesuffix("/")
+    common = _RANK_OF_JOB.sub("rank", name).removesuffix("/")
+    step = step_of(common)
+    if step_folder_of(common) or not common.startswith(f"{step}/"):
+        return _SHARD_NUMBER.sub("*", step)
+    # In `gpt2/model_5_rank0.pt` the file counts the steps, and its folder never has a successor.
+    has_own_counter = numbers(_SHARD_NUMBER.sub("", common.removeprefix(step)))
+    return _SHARD_NUMBER.sub("*", common) if has_own_counter else step
+
+
+def is_share_of_step(name: str) -> bool:
+    """Return whether other ranks may save a name's siblings: `rank1.pt`, or `step_5/rng_state_1.pth`."""
+    if names_a_rank(name):
+        return True
+    if folder := step_folder_of(name):
+        return is_of_one_rank(name.removeprefix(folder))
+    return is_shard(name) and _STEP.search(name) is not None
 
 
 def final_name(name: str) -> str:
@@ -99,7 +131,8 @@ def final_name(name: str) -> str:
 
 def step_of_file(file: str) -> tuple[int, ...]:
     """Return the counters that the files of one save share: those of `G_5.pt`, `D_5.pt` and `5_rank1.pt`."""
-    return _counters(_RANK.sub("", file))
+    share = _SHARD_NUMBER if _STEP.search(file) else _RANK
+    return _counters(share.sub("", file))
 
 
 def kin_of(name: str) -> str:
@@ -147,7 +180,7 @@ class Step(NamedTuple):
     template: str
     counters: list[tuple[int, ...]]  # of each part of a model's path
     run: str  # the parent of a numbered checkpoint folder: one seed of a sweep does not replace another
-    ranks: list[str]  # Nor does one rank's file.
+    ranks: list[str]  # Nor does the file of one rank, or of one of several models that train side by side.
 
     @classmethod
     def of(cls, kind: str, name: str) -> "Step":
@@ -156,7 +189,8 @@ class Step(NamedTuple):
             return cls(template(name), [], "", [])
         name = final_name(name)
         counters = [_counters(part) for part in name.removesuffix("/").split("/")]
-        return cls(template(name), counters, _run_of(checkpoint_of(name)), _RANK.findall(name))
+        members = _MEMBER.findall(name) if _STEP.search(name) else []  # In `agent_5.pt`, 5 may be the step.
+        return cls(template(name), counters, _run_of(checkpoint_of(name)), _RANK.findall(name) + members)
 
     def goes_back(self, old: "Step") -> bool:
         """Return whether this is an earlier step of the same name, as after a resume that has failed."""

@@ -24,6 +24,7 @@ import trio
 from ringgossip._base.text import names_text
 from ringgossip.config import PeerConfig
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.events import CertificateExpires, StorageTrouble
 from ringgossip.identity.certificate import NodeCertificate
@@ -148,7 +149,7 @@ class Housekeeping:
             )
 
 
-async def watch_sources(engine: Engine) -> None:
+async def watch_sources(engine: Engine, is_needed: Callable[[Record], bool]) -> None:
     """Report deleted sources to the core, and clear away damaged replicas that no peer will repair."""
     workers = engine.pools.folders  # The user's disk may hang, and must not block the other checks.
     query = engine.core.query
@@ -156,7 +157,8 @@ async def watch_sources(engine: Engine) -> None:
         await trio.sleep(SOURCES_INTERVAL)
         with suppress(StoreError, OperationFailed):
             for record in await workers.call(partial(engine.store.deleted_sources, SOURCE_FILES)):
-                engine.perform(engine.core.source_deleted(record, trio.current_time()))
+                if not is_needed(record):
+                    engine.perform(engine.core.source_deleted(record, trio.current_time()))
             for record in engine.store.awaiting_repair():
                 ended = query.unlisted(query.record(record.key) or record)
                 if ended:

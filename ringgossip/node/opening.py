@@ -175,7 +175,7 @@ async def _opened(
                     lambda event: engine.perform([Tell(event)]),
                 )
                 for what, work in (
-                    ("watching published files", partial(watch_sources, engine)),
+                    ("watching published files", partial(watch_sources, engine, shares.needs_copy)),
                     ("what opening found", reports.emit_startup_errors),
                     ("the first contact", peer.monitor.first_contact.run),
                     ("housekeeping", chores.run),

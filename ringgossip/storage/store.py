@@ -326,6 +326,10 @@ class Store:
             self._publishing.private_copies.make_queued()
         self._expand_predecessors()
 
+    def rescue(self, record: Record) -> None:
+        """Copy a deleted file that we still have open, so that it can be delivered and outlives a restart."""
+        self._publishing.private_copies.rescue(record)
+
     def _tidy(self) -> None:
         self._live.expire_spares()
         self._publishing.release_unread_copies()

@@ -1,5 +1,6 @@
 """A mirror follows the layouts of training programs without settings, on real peers in virtual time."""
 
+import os
 import pickle
 
 import pytest
@@ -7,6 +8,7 @@ import trio
 
 from tests.node.test_accidents import MIRROR, files, full, restart, write
 from tests.node.test_mirror import REST, Run, on_peers
+from tests.search import virtual_time
 from tests.search.test_delivering import MODELS, Start, on, rest, save
 
 pytestmark = pytest.mark.linux
@@ -145,7 +147,13 @@ async def test_cut_state_holds_a_folder_back_but_cut_results_do_not(run: Run) ->
 
 
 @pytest.mark.parametrize(
-    "names", ["G_# D_#", "step#_rank0 step#_rank1", "global_step#/rank0 global_step#/rank1"]
+    "names",
+    [
+        "G_# D_#",
+        "step#_rank0 step#_rank1",
+        "step#_shard0 step#_shard1",
+        "global_step#/rank0 global_step#/rank1",
+    ],
 )
 def test_step_stays_whole_until_each_of_its_files_is_replaced(tmp_path, names):
     first, second, third = (names.replace("#", step).split() for step in "123")
@@ -182,3 +190,60 @@ async def test_last_checkpoint_is_a_pointer(run: Run) -> None:
     await write(run, "last_checkpoint", b"model_1")
     await run.save("model_2", delete="model_1")
     assert "model_1" in files(run)
+
+
+@on_peers()
+async def test_marker_and_log_do_not_freeze_a_pointer(run: Run) -> None:
+    await run.save("last/weights", rest=1)
+    await write(run, "latest", b"last")
+    (run.folder / "last/DONE").touch()
+    await run.save("last/weights", size=200, rest=0)
+    for size in range(6):
+        await run.save("last/train.log", size=size, rest=3)
+    assert sizes(run, "last/weights") == [200]
+
+
+@pytest.mark.parametrize(("delay", "delivered"), [(1, 200), (-1, 100)])
+def test_link_leaves_a_large_export_behind_if_it_moves_after_the_save(tmp_path, delay, delivered):
+    @on_peers()
+    async def story(run: Run) -> None:
+        link = run.folder / "last"
+        link.symlink_to("step_1")
+        await run.save("step_1/exported", size=500_000, rest=0)
+        await run.save("step_1/weights")
+        await run.save("step_2/weights", size=200, rest=0)
+        link.unlink()
+        link.symlink_to("step_2")
+        moved_at = (link / "weights").stat().st_mtime + delay
+        os.utime(link, (moved_at, moved_at), follow_symlinks=False)
+        await trio.sleep(REST)
+        assert sizes(run, "last/weights") == [delivered]
+
+    story(tmp_path)
+
+
+@on_peers()
+async def test_folder_of_a_step_has_the_time_of_its_save(run: Run) -> None:
+    await run.save("run/step_1/model/weights")
+    saved_at = (run.folder / "run/step_1/model/weights").stat().st_mtime_ns
+    assert (run.b.inbox / "models/run/step_1").stat().st_mtime_ns == saved_at
+
+
+@pytest.mark.parametrize("order", ["rank0! rank1", "model optimizer!"])
+def test_cut_file_holds_back_the_rest_of_its_save(tmp_path, order):
+    names = order.replace("!", "").split()
+
+    @on_peers()
+    async def story(run: Run) -> None:
+        await run.save(*names)
+        for name in order.split():
+            path = run.folder / name.removesuffix("!")
+            path.write_bytes(bytes(200) if name.endswith("!") else b"later")
+            virtual_time.touch(path)
+            await trio.sleep(1)
+        await trio.sleep(REST)
+        assert sizes(run, "*") == [100, 100]
+        await run.save(*names, size=300)
+        assert sizes(run, "*") == [300, 300]
+
+    story(tmp_path)

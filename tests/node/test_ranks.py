@@ -40,7 +40,7 @@ async def warnings(machine: Machine) -> str:
     return " ".join(artifact.warning or "" for artifact in await machine.peer.wait_for_all("models"))
 
 
-@pytest.mark.parametrize("layout", ["step-{}/rank{}", "step{}_rank{}"])
+@pytest.mark.parametrize("layout", ["step-{}/rank{}", "step{}_rank{}", "step-{}/model_{}"])
 def test_step_stays_whole_until_all_machines_have_sent_the_next(tmp_path, layout):
     @on(a=MIRROR, b=MIRROR, c={"deliver": [MODELS]})
     async def story(start: Start, a, b, c) -> None:
@@ -148,3 +148,37 @@ async def test_sharded_lightning_checkpoints_rotate_and_are_linked(run: Run) -> 
     (run.folder / "last.ckpt").symlink_to("epoch=1.ckpt")
     await run.save(*full("loss=0.8.ckpt"), delete="loss=0.9.ckpt")
     assert files(run) == {*full("loss=0.8.ckpt"), *full("epoch=1.ckpt"), *full("last.ckpt")}
+
+
+@on(a=MIRROR, b=MIRROR)
+async def test_last_machine_of_a_job_gets_its_own_share_back(start: Start, a, b) -> None:
+    await rotate("step-{}/rank{}", 1, a, b)
+    await rotate("step-{}/rank{}", 2, a)
+    await trio.sleep(50)  # The other machine is still saving.
+    await b.stop()
+    await trio.sleep(30)
+    await a.stop()
+    await start(a)
+    await rest()
+    await a.peer.wait_for_all("models")
+    assert tree(a) == ["models/step-1/rank0", "models/step-1/rank1", "models/step-2/rank0"]
+
+
+@on(a=MIRROR, b=MIRROR)
+async def test_steps_rotate_in_a_folder_with_a_number(start: Start, a, b) -> None:
+    for step in (1, 2):
+        for rank, machine in enumerate((a, b)):
+            write(machine, f"gpt2/model_{step}_rank{rank}")
+            (machine.work / f"models/gpt2/model_{step - 1}_rank{rank}").unlink(missing_ok=True)
+        await rest()
+    assert listed(a) == ["gpt2/model_2_rank0", "gpt2/model_2_rank1"]
+
+
+@on_peers()
+async def test_other_network_does_not_stand_in_for_a_cut_save(run: Run) -> None:
+    await run.save("net0_step1", "net1_step1")
+    write(run.a, "net0_step2", bytes(200))
+    await run.save("net1_step2", delete="net0_step1 net1_step1")
+    assert files(run) == {"net0_step1", "net1_step2"}
+    await run.save("net0_step3")
+    assert files(run) == {"net0_step3", "net1_step2"}

@@ -115,6 +115,8 @@ class SharedNames:
                 engine.perform(engine.core.expire(record, end, now))
             for record in decisions.releases:
                 engine.perform(engine.core.release_rotated(record, now))
+        for record in filter(engine.store.is_users_file, self.mirror.stranded):
+            await workers.call(partial(engine.store.rescue, record))
         if self.mirror.is_tight != bool(self._tight):
             await workers.call(partial(self._set_tight, settling.share.folder, self.mirror.is_tight))
         if settling.share.mirror and not settling.share.as_ and now >= self._survey_at:

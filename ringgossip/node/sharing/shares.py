@@ -8,6 +8,7 @@ import trio
 
 from ringgossip.config import ShareFolder
 from ringgossip.config.loading import has_folder
+from ringgossip.content.record import Record
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -52,6 +53,10 @@ class Shares:
         deleted = (one for names in self._names.values() for one in names.mirror.problems())
         departed = (found for folder in self.folders() for found in folder.departures.problems())
         return [*self.dropped.problems(), *self.skipped.problems(), *departed, *leftovers, *deleted]
+
+    def needs_copy(self, record: Record) -> bool:
+        """Return whether a mirror keeps our copy of a deleted file, even though another node has one."""
+        return any(record in names.mirror.needed_shares for names in self._names.values())
 
     def mirrors(self, folder: Path) -> list[SharedNames]:
         """Return the entries that mirror a folder."""

@@ -34,6 +34,7 @@ from ringgossip.protocol.sharing.torn_steps import torn_steps
 from ringgossip.results import Artifact, Version
 
 _MEETING_SECONDS = 10.0
+_MAX_BROUGHT_BACK = 32  # files at a time
 _MEETING_POLL = 0.5
 
 
@@ -163,10 +164,13 @@ class VersionVerbs:
         own = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
         await self._meet_members(timeout / 2)
         await own.judged(deadline)
-        for record in own.last_good():
-            is_matched = any(folder.planner.rule_for(record.key) for folder in folders)
-            if is_matched and self._query.counting_of([record]) is not None:
-                await self.wait_for(kind, record.name, timeout=_until(deadline), delivered=True)
+        last_good = [
+            record
+            for record in own.last_good()
+            if any(folder.planner.rule_for(record.key) for folder in folders)
+            and self._query.counting_of([record]) is not None
+        ]
+        await self._bring_back(last_good, deadline)
         waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
         there = await waiting.run(_until(deadline))
         for found in there:
@@ -183,6 +187,25 @@ class VersionVerbs:
             )
         notes = own.copies_of_links({found.path: found.record for found in there})
         return [self._delivered(found, notes.get(found.path) or unread) for found in there]
+
+    async def _bring_back(self, records: list[Record], deadline: float) -> None:
+        """Deliver deleted files side by side: each takes seconds, and a step may have dozens."""
+        errors: list[Exception] = []
+        limiter = trio.CapacityLimiter(_MAX_BROUGHT_BACK)
+
+        async def deliver(record: Record) -> None:
+            try:
+                async with limiter:
+                    await self.wait_for(record.kind, record.name, timeout=_until(deadline), delivered=True)
+            except Exception as error:  # The nursery would wrap it in a group.
+                errors.append(error)
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for record in records:
+                nursery.start_soon(deliver, record)
+        if errors:
+            raise errors[0]
 
     async def _own_games_in_no_folder(self, kind: str, deadline: float) -> list[Found]:
         """Fetch the games that this node published before a restore. No delivery brings them back."""

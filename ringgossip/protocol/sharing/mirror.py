@@ -50,6 +50,7 @@ from ringgossip.protocol.sharing.succession import (
     Standing,
     Verdict,
     as_whole_steps,
+    before_stumps,
     family_of,
     judge,
     row_of,
@@ -109,7 +110,9 @@ class Mirror:
         self._rotations = Rotations()
         self._due = -math.inf
         self.is_tight = False
+        self.needed_shares: set[Record] = set()  # deleted, and no later step of their job is safe yet
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
+        self.stranded: list[Record] = []  # our shares of those, if the job's other machines had their copies
 
     # --- which names are gone ---------------------------------------------------------------------
 
@@ -225,6 +228,8 @@ class Mirror:
         self._held = {}
         self._partly_deleted = [name for name, why in settling.skipped(0).items() if why == PARTLY_DELETED]
         self.last_good = []
+        self.stranded = []
+        self.needed_shares = set()
         self.is_tight = self._share.mirrors_models and _lacks_room_for_a_save(settling, free)
         self._ending = dict.fromkeys(filter(self._query.holds, self._ending))
         deleted = self._deleted_records()
@@ -260,10 +265,12 @@ class Mirror:
         verdicts = as_whole_steps(
             self._by_behaviour(settling, saves, judge(saves, unfinished, settling.seen))
         )
+        verdicts = before_stumps(verdicts, saves, settling.refused if self._share.mirrors_models else ())
         jobs = JobSaves(self._query.listed("models") if verdicts and self._share.mirrors_models else ())
         verdicts = [self._with_other_machines(verdict, jobs, now) for verdict in verdicts]
         ours = _before_interrupted_saves(settling, verdicts)
         self.last_good = list(dict.fromkeys(file for own in ours for file in (own, *jobs.files_of(own))))
+        self.stranded = [own for own in ours if jobs.files_of(own) and not self._query.is_held_elsewhere(own)]
         idle = []
         for verdict in verdicts:
             self._note_use(verdict, arriving, now)
@@ -273,24 +280,28 @@ class Mirror:
                 ends |= {record: _end(record, verdict.folder, verdict.series) for record in verdict.records}
             elif verdict.standing is not Standing.REPLACED:
                 self._hold(verdict, _REASONS[verdict.standing], now)
-                idle += verdict.records if self._is_idle(verdict, now) else []
+                # The machine that has our share may be lost before it has sent its own of the next step.
+                if not all(jobs.is_replaced(own, self._is_copied) for own in verdict.records):
+                    self.needed_shares.update(verdict.records)
+                elif self._is_idle(verdict, now):
+                    idle += verdict.records
         is_short = free < _GROWTH * self._size_of_next_save(saves)
         releases = self._releasable(settling, [*rotated, *self._ending] if is_short else idle)
         self._ending |= dict.fromkeys(record for record in rotated if record in ends)
         return Decisions(list(ends.items())[:_BATCH], releases)
 
+    def _is_copied(self, record: Record) -> bool:
+        return self._query.is_safe(record, Purpose.ROTATION)
+
     def _with_other_machines(self, verdict: Verdict, jobs: JobSaves, now: float) -> Verdict:
         """Keep our share of a step until the shares of the job's other machines are replaced too."""
 
-        def is_copied(record: Record) -> bool:
-            return self._query.is_safe(record, Purpose.ROTATION)
-
         def may_be_copied(record: Record) -> bool:
-            return is_copied(record) or self._query.is_living(record.origin, now)
+            return self._is_copied(record) or self._query.is_living(record.origin, now)
 
         if verdict.standing > Standing.SUCCESSOR_UNSENT or verdict.series or verdict.saves[0].was_rotated:
             return verdict  # It stays anyway, or its name has no order.
-        if all(jobs.is_replaced(record, is_copied) for record in verdict.records):
+        if all(jobs.is_replaced(record, self._is_copied) for record in verdict.records):
             return verdict
         is_coming = all(jobs.is_replaced(record, may_be_copied) for record in verdict.records)
         return verdict._replace(

@@ -11,7 +11,7 @@ from functools import cached_property
 from posixpath import basename
 from typing import Final
 
-from ringgossip.content.checkpoints import Step, is_log, names_a_rank, step_of_job
+from ringgossip.content.checkpoints import Step, is_log, is_shard, is_share_of_step, names_a_rank, step_of_job
 from ringgossip.content.order import numbers, template
 from ringgossip.content.parts import has_ranks, is_note
 from ringgossip.content.record import Record
@@ -71,7 +71,7 @@ class JobSaves:
 
 def is_of_ranks(record: Record) -> bool:
     """Return whether a version is a rank's file, or a folder with such files."""
-    return has_ranks(record.life.parts) if record.is_folder else names_a_rank(record.name)
+    return has_ranks(record.life.parts) if record.is_folder else is_share_of_step(record.name)
 
 
 def _span_machines(records: Sequence[Record]) -> bool:
@@ -82,12 +82,18 @@ def _span_machines(records: Sequence[Record]) -> bool:
 def _are_of_one_job(files: Sequence[Record]) -> bool:
     """A trainer that takes over may repeat a step, but then it has all the names, or saves them later."""
     shares = list(filter(is_of_ranks, files))
-    if not _span_machines(shares):
+    if not _span_machines(shares) or not any(map(_shows_ranks, shares)):
         return False
     if all(share.is_folder for share in shares):
         times = sorted(share.life.saved_at for share in shares)
         return times[-1] - times[-2] < SAME_SAVE and len({share.root for share in shares}) > 1
     return max(Counter(share.origin for share in shares).values()) < len({share.name for share in shares})
+
+
+def _shows_ranks(share: Record) -> bool:
+    """Ranks count from 0. `ckpt1/model_7.pt` and `ckpt1/model_8.pt` are rather steps of two trainers."""
+    name = share.name
+    return share.is_folder or names_a_rank(name) or is_shard(name) or numbers(name)[-1:] == (0,)
 
 
 def _kinds_of(files: Iterable[Record]) -> Counter[str]:

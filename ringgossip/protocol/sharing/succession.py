@@ -187,6 +187,38 @@ def _is_one_step(record: Record) -> bool:
     return record.kind == "models" and len(step_of_file(file)) <= counters
 
 
+# --- names whose own next save has failed ---------------------------------------------------------
+
+
+def before_stumps(verdicts: Iterable[Verdict], saves: list[Save], refused: Iterable[str]) -> list[Verdict]:
+    """Keep a model whose closest successor is refused: `net1_step6` does not stand in for `net0_step6`."""
+    stumps = {name: Step.of("models", name) for name in refused}
+
+    def is_last_good(old: Record) -> bool:
+        step = Step.of(old.kind, old.name)
+        failed = [_changed_numbers(old.name, name) for name, stump in stumps.items() if stump.succeeds(step)]
+        if not failed:
+            return False
+        later = (save.record.name for save in saves if Step.of(old.kind, save.record.name).succeeds(step))
+        whole = {_changed_numbers(old.name, name) for name in later}
+        return any(all(changed > closest for changed in whole if changed & closest) for closest in failed)
+
+    return [
+        _held_back(verdict, Standing.SUCCESSOR_THINNER)
+        if stumps
+        and verdict.standing < Standing.SUCCESSOR_THINNER
+        and any(map(is_last_good, verdict.records))
+        else verdict
+        for verdict in verdicts
+    ]
+
+
+def _changed_numbers(old: str, new: str) -> frozenset[int]:
+    return frozenset(
+        at for at, (before, after) in enumerate(zip(numbers(old), numbers(new))) if before != after
+    )
+
+
 # --- steps of several files in one folder ---------------------------------------------------------
 
 

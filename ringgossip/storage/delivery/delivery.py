@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ringgossip._base.durable import sync_file
-from ringgossip.content.checkpoints import is_of_one_rank
+from ringgossip.content.checkpoints import is_of_one_rank, step_folder_of
 from ringgossip.content.folders import Listing
 from ringgossip.content.order import is_older
 from ringgossip.kinds import KINDS
@@ -283,6 +283,9 @@ class Delivery:
         inner = name_files(lane.new, self._listing, self._record.life.modified_ns) if self._listing else ()
         is_database = bool(self._content.header) or KINDS[self._record.kind].has_games
         placed = self._batch.place(lane, self._path, found, self._wanted, is_database=is_database)
+        if self._record.kind == "models" and (step := step_folder_of(self._path)):
+            # Programs resume from the folder with the latest mtime, and the newest step often arrives first.
+            set_mtime(self._folder / step, self._record.life.modified_ns)
         subfolders = [self._folder / self._path / subfolder for subfolder in inner]
         return placed._replace(unsynced=[*placed.unsynced, *subfolders])
 

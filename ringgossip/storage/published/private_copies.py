@@ -4,6 +4,7 @@
 |---|---|
 | is overwritten in place | with its version, or once that is no delta base any more |
 | is a new checkpoint in a subfolder on NFS, so we must close it | also when unread, if the source is intact |
+| is deleted, and our descriptor is its last copy | with its version |
 
 A copy is read in preference to its source, and takes over the version when that is gone. Making one may
 fail: slow receivers then get a later version instead.
@@ -21,7 +22,7 @@ from ringgossip._base.log import log
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.storage.files.disk import Signature, copy_range
+from ringgossip.storage.files.disk import ChunkChanged, Signature, copy_range
 from ringgossip.storage.files.folders import copy_folder, folder_signature, remove_all
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
@@ -62,6 +63,15 @@ class PrivateCopies:
             elif (copy := self._make(record, source)) is not None:
                 copy.read_at = monotonic()
                 self._of_closed[copy] = source
+
+    def rescue(self, record: Record) -> None:
+        """Move a deleted file's version from our descriptor to a copy, if that fits. Blocks."""
+        source = self._holdings.table.version(record)
+        if source is None or source.kind is not PlaceKind.USER or record.is_folder:
+            return
+        if self._space.allows_reserve(source.size) and self._make(record, source) is not None:
+            with contextlib.suppress(ChunkChanged):  # The copy takes over.
+                self._holdings.damage.lose(source, f"{source.path} is gone")
 
     def unread(self) -> list[Place]:
         """Return the copies that have no reader, and whose source can serve the version. Blocks."""
