@@ -359,3 +359,12 @@ def test_undated_model_waits_for_the_first_contact(tmp_path, monkeypatch):
 
     monkeypatch.setattr(names, "undated", lambda folder, found: set(found))
     story(tmp_path)
+
+
+@on(a=MIRROR, b=MIRROR | PLAYER)
+async def test_wait_gives_the_newest_step_folder_the_latest_time(start: Start, a, b) -> None:
+    for step, arrival in ("step_9", 2), ("step_10", 1):
+        await save(a, f"models/{step}/weights", text=step)
+        os.utime(b.work / "models" / step, (arrival, arrival))
+    await b.peer.wait_for_all("models")
+    assert max(b.work.glob("models/step_*"), key=os.path.getmtime).name == "step_10"

@@ -4,13 +4,16 @@ A trainer's own file stands in for the delivery of its version. After a killed s
 or the program may have deleted the last good checkpoint to make room for it.
 """
 
+import os
 import shlex
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import trio
 
-from ringgossip.content.order import numbers
+from ringgossip.content.checkpoints import numbered_folders
+from ringgossip.content.order import numbers, template
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 from ringgossip.node.sharing.shares import Shares
@@ -50,6 +53,15 @@ class OwnSaves:
             if record.root in steps and not numbers(path.name) and not path.is_symlink()
         }
 
+    def step_folders(self, there: Mapping[Path, Record]) -> list[list[Path]]:
+        """Return each series of folders like `step_9` whose files travel singly, in the order of `there`."""
+        series: dict[str, list[Path]] = {}
+        for path, record in there.items() if self._folders else ():
+            top = Path(str(path).removesuffix(record.name.removesuffix("/")))
+            for folder in numbered_folders(record.name):
+                series.setdefault(template(str(top / folder)), []).append(top / folder)
+        return list(series.values())
+
     def require_whole(self, record: Record, path: Path) -> None:
         """Raise `OperationFailed` if an interrupted save has overwritten the version at `path`."""
         for folder in self._folders:
@@ -59,6 +71,17 @@ class OwnSaves:
                     f"{path} is no longer version {record.sequence}: {why}. To get that version back, move "
                     f"this one away, and run `ringgossip wait models {shlex.quote(record.name)} --delivered`"
                 )
+
+
+def touch_newest(steps: list[Path]) -> None:
+    """Give the last step's folder the latest time, by which many scripts choose where to resume. Blocks."""
+    newest = steps[-1]
+    earlier = set(steps) - {newest}
+    if any(numbers(str(step)) >= numbers(str(newest)) for step in earlier):
+        return  # The names and the times of the saves disagree.
+    with suppress(OSError):
+        if any(step.stat().st_mtime_ns >= newest.stat().st_mtime_ns for step in earlier):
+            os.utime(newest)
 
 
 def _overlap(folder: Path, other: Path) -> bool:

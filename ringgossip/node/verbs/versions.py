@@ -19,7 +19,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
-from ringgossip.node.sharing.own_saves import OwnSaves
+from ringgossip.node.sharing.own_saves import OwnSaves, touch_newest
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.requests.answers import (
@@ -175,6 +175,8 @@ class VersionVerbs:
         there = await waiting.run(_until(deadline))
         for found in there:
             own.require_whole(found.record, found.path)
+        for steps in own.step_folders({found.path: found.record for found in there}):
+            await self._engine.pools.index.call(partial(touch_newest, steps))
         models = self._query.listed(kind) if kind == "models" else ()
         torn = torn_steps({str(found.path): found.record for found in there}, models)
         there = [found._replace(warning=found.warning or torn.get(str(found.path), "")) for found in there]
