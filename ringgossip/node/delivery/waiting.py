@@ -13,6 +13,7 @@ from ringgossip.content.order import is_older, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, RinggossipError, TimedOut
+from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
@@ -189,7 +190,7 @@ class WaitForAll:
                 self._missing = {}
                 self._lost = {}
                 self._is_stale = False
-                keys = [record.key for record in self._query.listed(self._kind)]
+                keys = self._readable_keys()
                 async with trio.open_nursery() as nursery:
                     for folder in self._folders:
                         for slot in filter(None, dict.fromkeys(map(folder.planner.slot_of, keys))):
@@ -208,6 +209,19 @@ class WaitForAll:
         if scope.cancelled_caught:
             raise TimedOut(f"after {timeout:g} s, this node is still learning which {self._kind} there are")
         return sorted(self._found, key=lambda one: position(one.record))
+
+    def _readable_keys(self) -> list[ArtifactKey]:
+        """Return the listed names that our rights let us get. Raises `OperationFailed` if they allow none."""
+        core = self._engine.core
+        ours = self._query.certificate(core.me)
+        assert ours is not None
+        listed = [record.key for record in self._query.listed(self._kind)]
+        keys = [key for key in listed if key.origin == core.name or allows(ours.reads, key.kind, key.name)]
+        if listed and not keys:
+            raise OperationFailed(
+                f"this node may read none of the listed {self._kind}: see `ringgossip help security`"
+            )
+        return keys
 
     def _excuse_superseded(self) -> None:
         """Turn each lost checkpoint into a warning on a later one that is here."""
