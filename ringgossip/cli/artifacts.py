@@ -423,6 +423,11 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
         f"{state}. Start a lasting node that wants them, raise --deadline, or {remedy}. "
         "Nodes that have drained do not count until they restart."
     )
+    if "models" in only_here:
+        advice += (
+            '\nIf `ringgossip artifacts` shows one as "now by" another node, and you no longer need it, '
+            "`withdraw` it on its first author."
+        )
     if any(short.get("sequence") == 0 for short in below):
         advice += (
             "\nNo node takes files from before `--move` or a lost index: move those below to a safe place."

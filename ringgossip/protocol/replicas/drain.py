@@ -303,7 +303,18 @@ class Drain:
         return Purpose.DRAIN_OWN if self._is_own(record) else Purpose.DRAIN_HELD
 
     def _are_enough(self, run: _Run, item: _Item, copies: list[Copy]) -> bool:
-        return are_enough(self._purpose(run, item.record), copies, target=self._wanted(item.record))
+        # The author of a superseded model has often replaced its file too, and cannot take it back.
+        target = 1 if self._is_superseded(item.record) else self._wanted(item.record)
+        return are_enough(self._purpose(run, item.record), copies, target=target)
+
+    def _is_superseded(self, record: Record) -> bool:
+        """Return whether we also hold a later author's file of this name, and no user keeps this one."""
+        context = self._context
+        is_kept = record.life.offloaded or record.life.pinned or context.flags.is_pinned(record.key)
+        if is_kept or self._is_own(record) or not context.catalog.newer_author(record):
+            return False
+        latest = context.catalog.latest(record.kind, record.name)
+        return latest is not None and context.inventory.holds(latest)
 
     def _domains(self, run: _Run, item: _Item, copies: list[Copy]) -> set[Hashable]:
         return useful_domains(self._purpose(run, item.record), copies)
