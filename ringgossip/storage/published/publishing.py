@@ -22,6 +22,8 @@ from threading import Lock, get_ident
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
+import msgspec
+
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion, descent
@@ -606,6 +608,8 @@ class Publishing:
             if place is not None:
                 self.live.open_source(place)
                 return _Read(place, known, Evidence.SNAPSHOT, known=True)
+        if last is not None and _lacks_fields(earlier):
+            earlier = self._sampled_again(last, earlier)
         if progress is not None:
             # The helper reports no intermediate progress, only start and end.
             progress("snapshot", 0, _whole_size(path))
@@ -672,6 +676,19 @@ class Publishing:
                         holdings.index.call(partial(tables.put_sample, record=record, sample=sample))
                         return sample
         return Sample().pack()
+
+    def _sampled_again(self, record: Record, stored: bytes) -> bytes:
+        """Replace an older release's sample, which shows fewer deletions, if we have a full copy."""
+        for place in self.holdings.table.places(record.root):
+            if place.own is None and place.kind is not PlaceKind.USER:
+                with contextlib.suppress(StoreError, ArtifactRefused):
+                    sample = Sample.unpack(self.live.helper.examine(place.path))
+                    file = Sample.unpack(stored).file
+                    for table in (sample, *(sample.tables or sample.others)):
+                        table.file = file
+                    self.holdings.index.call(partial(tables.put_sample, record=record, sample=sample.pack()))
+                    return sample.pack()
+        return stored
 
     def _jsonl(
         self,
@@ -888,6 +905,13 @@ def _stall_note(seconds: float) -> tuple[str, ...]:
         f"its writer could not commit for {1000 * seconds:.0f} ms while it was copied: without a busy "
         "timeout a commit fails then; PRAGMA journal_mode=WAL avoids it, with an open connection or `hold`",
     )
+
+
+def _lacks_fields(sample: bytes) -> bool:
+    """Return whether an older release has stored this sample."""
+    with contextlib.suppress(msgspec.DecodeError):
+        return len(msgspec.msgpack.decode(sample, type=list[msgspec.Raw])) < len(Sample.__struct_fields__)
+    return False
 
 
 def _whole_size(path: Path) -> int:

@@ -225,6 +225,10 @@ class SnapshotHelper:
         """Return a sample of the games in one of our own full copies. Raises `StoreError`."""
         return self._ask({"operation": "sample", "source": str(copy.absolute())}, None)[1]
 
+    def examine(self, copy: Path) -> bytes:
+        """Like `sample`, but read as much as a snapshot does. May also raise `ArtifactRefused`."""
+        return self._ask({"operation": "examine", "source": str(copy.absolute())}, None)[1]
+
     def fingerprint(self, source: Path) -> bytes:
         """Cheaply compute 32 bytes that change with every commit to the database at `source`.
 

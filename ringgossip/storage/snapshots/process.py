@@ -44,6 +44,7 @@ from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
+from ringgossip.storage.snapshots.helper import CHECK_UP_TO
 from ringgossip.storage.snapshots.roster import Run, Summary, read_played, read_runs, summarise
 from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
@@ -321,6 +322,18 @@ def sample_copy(source: str) -> Answer:
         return {}, take_sample(database, "").pack()
 
 
+def examine_copy(source: str) -> Answer:
+    """Like `sample_copy`, with the summaries and counts that the sample of a snapshot has."""
+    copy = Path(source)
+    known = Followed(copy)
+    with closing(known.tracker), _open(copy) as database:
+        examiner = _Examiner(known, b"", ("", 0))
+        examiner.examine(database)
+    if copy.stat().st_size <= CHECK_UP_TO:
+        examiner.find_played(copy)
+    return {}, examiner.sample
+
+
 def release_hold(source: str) -> Answer:
     """Close the connection that `hold` keeps to `source`."""
     if (known := followed.get(Path(source).resolve())) is not None:
@@ -332,6 +345,7 @@ OPERATIONS: dict[str, Callable[..., Answer]] = {
     "snapshot": take_snapshot,
     "fingerprint": take_fingerprint,
     "sample": sample_copy,
+    "examine": examine_copy,
     "release": release_hold,
 }
 
