@@ -9,6 +9,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
+from posixpath import basename
 from typing import Final
 
 from ringgossip._base.signature import Signature
@@ -175,11 +176,14 @@ class ShareRecords:
         if self._share.kind == "models":
             self._last_models = {template(record.name): record for record in self._query.listed("models")}
         self._earlier_folders = {name for name in sources if name.endswith("/")}
+        self.undated -= self._saved_since_first_publication(settling, found, sources)
         ctimes = {signature.ctime for signature in found.values()}
+        new_files = {(basename(name), found[name]) for name in found.keys() - sources.keys()}
         for name, source in sources.items():
             # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would have
             # changed the ctime.
             may_be_renamed = name.endswith("/") or source.signature.ctime not in ctimes
+            may_be_renamed |= (basename(name), source.signature) in new_files  # That of a parent would not.
             if name not in found and may_be_renamed and self.listed(name):
                 settling.renames.disappeared(name, source.signature)
         if self._share.as_:
@@ -191,6 +195,14 @@ class ShareRecords:
             settling.seen.setdefault(name, seen)
             if self._share.kind == "models" and name not in done:
                 self._mtimes[name] = settling.scanner.modified(name, signature)
+
+    def _saved_since_first_publication(
+        self, settling: Settling, found: Mapping[str, Signature], sources: Mapping[str, PublishedFile]
+    ) -> set[str]:
+        """Return the `undated` files that came after a peer had watched the folder: 0.5.0 left no mark."""
+        ours = filter(None, map(self.listed, sources.keys() & found.keys() if self.undated else ()))
+        since = min((record.life.published_at for record in ours), default=0) * 10**6
+        return {name for name in self.undated if 0 < since < settling.scanner.modified(name, found[name])}
 
     def _possible_versions(self, settling: Settling, found: Mapping[str, Signature]) -> list[str]:
         """With `as:`, all files are versions of one name. Return those that may be unpublished."""
