@@ -36,6 +36,7 @@ from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol.sharing.ranks import is_of_ranks
 from ringgossip.protocol.sharing.torn_steps import mixed_steps
 
 _MAX_WARNINGS: Final = 5
@@ -186,10 +187,14 @@ class Deliveries:
                 )
 
     def _models(self) -> Iterator[Record]:
-        """Yield the models that count, and that some folder gets."""
+        """Yield the models that count, and that some folder gets, if a rank has saved over any."""
         query = self._engine.core.query
         rules = [rule for rule in self._engine.config.deliver if rule.kind == "models"]
-        for record in query.listed("models") if rules else ():
+        # Each health check comes here, so keep the usual case cheap.
+        saved_again = (record for record in query.records("models") if record.sequence > 1)
+        if not rules or not any(not record.withdrawn and is_of_ranks(record) for record in saved_again):
+            return
+        for record in query.listed("models"):
             is_matched = any(rule.matches(record.kind, record.name) for rule in rules)
             if is_matched and query.latest(record.kind, record.name) == record:
                 yield record
