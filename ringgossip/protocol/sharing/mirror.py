@@ -262,10 +262,9 @@ class Mirror:
         rotated = [record for record in deleted if record not in ends and record.name not in self._unseen]
         saves, unfinished = self._families_of(settling, rotated)
         arriving = {family_of(save.record.name) for save in saves if self._query.is_pulled(save.record.root)}
-        verdicts = as_whole_steps(
-            self._by_behaviour(settling, saves, judge(saves, unfinished, settling.seen))
-        )
-        verdicts = before_stumps(verdicts, saves, settling.refused if self._share.mirrors_models else ())
+        singly = self._by_behaviour(settling, saves, judge(saves, unfinished, settling.seen))
+        refused = settling.refused if self._share.mirrors_models else ()
+        verdicts = as_whole_steps(before_stumps(singly, saves, refused))
         jobs = JobSaves(self._query.listed("models") if verdicts and self._share.mirrors_models else ())
         verdicts = [self._with_other_machines(verdict, jobs, now) for verdict in verdicts]
         ours = _before_interrupted_saves(settling, verdicts)

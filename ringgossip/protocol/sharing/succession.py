@@ -237,7 +237,9 @@ def as_whole_steps(verdicts: Iterable[Verdict]) -> list[Verdict]:
         else:
             judged.append(verdict)
     torn = {
-        folder: step for folder, step in sorted(steps) if _awaits(steps[folder, step], Standing.NO_SUCCESSOR)
+        folder: step
+        for (folder, step), files in sorted(steps.items())
+        if _awaits(files, Standing.NO_SUCCESSOR) or _awaits(files, Standing.SUCCESSOR_THINNER)
     }
     for (folder, step), files in steps.items():
         if torn.get(folder) == step:
