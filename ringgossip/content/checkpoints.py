@@ -32,6 +32,7 @@ _LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
 _RANK: Final = re.compile(r"rank[-_=]?\d+", re.IGNORECASE)
 _RANK_OF_JOB: Final = re.compile(rf"{_RANK.pattern}|__\d+_\d+\.distcp$", re.IGNORECASE)
+_RANK_FOLDER: Final = re.compile(r"(?<![^/])([mtpd]p_)?rank[-_=]?\d[\d_]*(?![^/])", re.IGNORECASE)
 _MEMBER: Final = re.compile(
     r"(?<![a-z\d])(?:(?:shard|fold|seed|player|agent|worker|expert)[-_=]?\d{1,3}|\dp)(?![a-z\d])",
     re.IGNORECASE,
@@ -102,6 +103,11 @@ def step_folder_of(name: str) -> str:
 def names_a_rank(name: str) -> bool:
     """Return whether a path has the number of a rank, like `model-rank-1.pth` and `__1_0.distcp`."""
     return _RANK_OF_JOB.search(name) is not None
+
+
+def folder_of_any_rank(folder: str) -> str:
+    """Return what the folders of a job's ranks share: `last/*` for `last/rank1`. `lora_rank8` stays."""
+    return _RANK_FOLDER.sub("*", folder)
 
 
 def step_of_job(name: str) -> str:

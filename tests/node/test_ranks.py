@@ -182,3 +182,36 @@ async def test_other_network_does_not_stand_in_for_a_cut_save(run: Run) -> None:
     assert files(run) == {"net0_step1", "net1_step2"}
     await run.save("net0_step3")
     assert files(run) == {"net0_step3", "net1_step2"}
+
+
+@on_peers()
+async def test_cut_shard_keeps_all_shards_of_the_step_before(run: Run) -> None:
+    first, second, third, fourth = ([f"step{step}_shard{shard}.pt" for shard in "01"] for step in "0123")
+    await run.save(*first)
+    await run.save(second[0], size=100, rest=0)
+    await run.save(second[1], size=200, delete=" ".join(first))
+    # The mirror learns a rotation, and by their sizes takes shard 0 for the heir of shard 1.
+    write(run.a, third[1], bytes(100))
+    await run.save(third[0], size=200, delete=" ".join(second))
+    assert files(run) == {*second, third[0]}
+    await run.save(*fourth, delete=" ".join(third))
+    assert files(run) == {*fourth}
+
+
+@pytest.mark.parametrize("layout", ["last/rank{}/model", "mp_rank_0{}/optimizer"])
+def test_cut_rank_holds_back_later_saves_in_the_folders_of_other_ranks(tmp_path, layout):
+    @on_peers()
+    async def story(run: Run) -> None:
+        other_job = "other/" + layout.format(0)
+        await run.save(layout.format(0), layout.format(1), other_job)
+        write(run.a, layout.format(1), bytes(200))
+        await trio.sleep(10)
+        await run.save(layout.format(0), other_job, size=200)
+        write(run.a, layout.format(1), bytes(201))  # The job is restarted, and killed again.
+        await rest()
+        assert sizes(run, layout.format("?")) == [100, 100]
+        assert sizes(run, other_job) == [200]
+        await run.save(layout.format(0), layout.format(1), size=300)
+        assert sizes(run, layout.format("?")) == [300, 300]
+
+    story(tmp_path)

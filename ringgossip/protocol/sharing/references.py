@@ -6,7 +6,7 @@
 Such a file is published again when what it refers to has changed. One that refers to nothing in the folder is
 an ordinary file. The shards of a save that is under way or was interrupted wait for their index: a crash loop
 would otherwise replace even the previous versions that holders keep. For the same reason, the files of a
-subfolder that were saved before a stump wait for its next save.
+subfolder that were saved before a stump wait for its next save, as do those in the folders of other ranks.
 """
 
 import posixpath
@@ -15,7 +15,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
-from ringgossip.content.checkpoints import is_log, names_a_rank
+from ringgossip.content.checkpoints import folder_of_any_rank, is_log, names_a_rank
 from ringgossip.content.joint_saves import optimizer_stem
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.parts import BULK, is_note
@@ -102,13 +102,16 @@ class References:
     def unfinished(self, found: Mapping[str, Signature]) -> dict[str, str]:
         """Return name -> reason for the changed files that are only one part of a save."""
         stumps = self._stumps_by_folder(found)
+        by_age = sorted(stumps.values(), key=lambda stump: found[stump].mtime)
+        of_any_rank = {folder_of_any_rank(_folder_of(stump)): stump for stump in by_age}
         reasons = {}
         for name, signature in found.items():
             seen = self._settling.seen.get(name)
             if seen is not None and seen.done == signature:
                 continue
             index = index_of(name)
-            stump = stumps.get(_folder_of(name))
+            folder = _folder_of(name)
+            stump = stumps.get(folder) or of_any_rank.get(folder_of_any_rank(folder))
             if index is not None and self._is_partly_saved(name, index, found):
                 reasons[name] = f"only some shards were saved again; if they belong together, touch {index}"
             elif metadata := self._awaited_metadata(name, found):
@@ -136,11 +139,12 @@ class References:
             return False
         if not _may_belong_to(name, stump):
             return False
-        if optimizer_stem(stump) == "" and self._settling.is_untried(stump, found[stump]):
+        is_beside = _folder_of(name) == _folder_of(stump)
+        if is_beside and optimizer_stem(stump) == "" and self._settling.is_untried(stump, found[stump]):
             return False  # It is saved again, and `joining.py` publishes both or neither.
         if 2 * whole.size < before.size or self._settling.never_settles(stump):
             return False  # A marker or a log must not hold back the weights.
-        are_ranks = all(names_a_rank(posixpath.basename(file)) for file in (name, stump))
+        are_ranks = not is_beside or all(names_a_rank(posixpath.basename(file)) for file in (name, stump))
         lag = _RANKS_APART_NS if are_ranks else 0  # The other ranks go on writing when one is killed.
         return found[name].mtime <= found[stump].mtime + lag
 
