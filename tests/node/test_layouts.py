@@ -247,3 +247,45 @@ def test_cut_file_holds_back_the_rest_of_its_save(tmp_path, order):
         assert sizes(run, "*") == [300, 300]
 
     story(tmp_path)
+
+
+@on_peers()
+async def test_distributed_save_that_lacks_a_file_waits_for_one_publish(run: Run) -> None:
+    await save_shards(run)
+    await run.save("last/export_or_state", size=500_000)
+    await run.save(delete="last", rest=0)
+    await save_shards(run, size=200)
+    assert sizes(run, "last/*.distcp") == [100, 100]
+    await run.a.peer.publish("models", run.folder / "last", name="last/")
+    await run.save(delete="last", rest=0)
+    await save_shards(run, size=300)
+    assert sizes(run, "last/*.distcp") == [300, 300]
+
+
+@on_peers()
+async def test_link_follows_once_a_growing_log_has_left_its_target(run: Run) -> None:
+    link = run.folder / "last"
+    link.symlink_to("step_1")
+    await run.save("step_1/weights")
+    await run.save("step_2/weights", size=200, rest=0)
+    link.unlink()
+    link.symlink_to("step_2")
+    for size in range(16):
+        await run.save("step_2/eval.log", size=size, rest=3)
+    assert "out of this folder" in str(run.a.peer.status())
+    (link / "eval.log").rename(run.folder / "eval.log")
+    await trio.sleep(REST)
+    assert sizes(run, "last/weights") == [200]
+
+
+@on_peers()
+async def test_link_replaces_a_folder_once_its_single_files_are_withdrawn(run: Run) -> None:
+    await run.save("best/weights")
+    await run.save("step_1/weights", size=200, delete="best", rest=0)
+    (run.folder / "best").symlink_to("step_1")
+    await trio.sleep(REST)
+    assert sizes(run, "best/weights") == [100]
+    assert "ringgossip withdraw models/a/best/weights" in str(run.a.peer.status())
+    await run.a.peer.withdraw("models/a/best/weights")
+    await trio.sleep(REST)
+    assert sizes(run, "best/weights") == [200]

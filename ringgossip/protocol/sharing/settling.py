@@ -165,11 +165,16 @@ class Settling:
 
     def skipped(self, limit: int) -> dict[str, str]:
         """Return name -> reason for the files that were refused or never settle."""
-        remedy = "lower `settle_seconds`, or share a growing file with `kind: files`"
-        reason = f"it is never unchanged for {self.share.settle_seconds:g} s; {remedy}"
-        unsettled = dict.fromkeys(self._unsettled[:limit], reason)
+        unsettled = {name: self._why_unsettled(name) for name in self._unsettled[:limit]}
         unsettled |= {name: why for name, why in self.unfinished.items() if self._is_abandoned(name)}
         return dict(islice(self.refused.items(), limit)) | unsettled
+
+    def _why_unsettled(self, name: str) -> str:
+        if name.endswith("/"):
+            remedy = "if a log grows in it, move that out of this folder"
+        else:
+            remedy = "lower `settle_seconds`, or share a growing file with `kind: files`"
+        return f"it is never unchanged for {self.share.settle_seconds:g} s; {remedy}"
 
     def finished(self, found: Mapping[str, Signature], now: float, *, is_extra: bool = False) -> list[str]:
         """Process one scan, and return the names that are ready to publish.
