@@ -85,7 +85,9 @@ def _descent_of_games(earlier: Record, later: Record) -> Descent:
 
 def _descent_of_finished_file(earlier: Record, later: Record) -> Descent:
     keeps_history = max(earlier.life.versions, later.life.versions) > 1
-    if keeps_history and earlier.sequence == later.sequence:
+    # Holders keep the last model of a run, which a restored author's version of that number would overwrite.
+    is_later_run = earlier.store == later.store and earlier.life.resumed_at < later.life.resumed_at
+    if (keeps_history or is_later_run) and earlier.sequence == later.sequence:
         return Descent.OTHER_FOLDER
     # Authors of 0.3.0 publish a leftover over their own version from another data folder.
     is_leftover = later.life.preexisting and later.life.saved_at < earlier.life.saved_at

@@ -136,8 +136,8 @@ class Life(NamedTuple):
     # Since 0.5.0:
     lifetime_from: int = 0  # `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown
     offloaded: bool = False  # No later version replaces this one. Games have epochs instead.
-    # For live kinds: the last sequence that the author knew after its latest restart, and when it went on
-    # from there, in Unix milliseconds. See `content/descent.py`.
+    # For live kinds and shared models: the last sequence that the author knew after its latest restart, and
+    # when it went on from there, in Unix milliseconds. See `content/descent.py`.
     resumed_from: int = 0
     resumed_at: int = 0
     last_offloaded: int = 0  # the latest earlier sequence that was offloaded for good, and has not ended

@@ -310,6 +310,7 @@ class Publisher:
         draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
         draft = replace(draft, scanned=what.inside is not None and not what.revive, deletion=one.deletion)
         draft = replace(draft, is_undated=what.is_undated, follows_ns=what.follows_ns)
+        draft = replace(draft, has_runs=one.kind == "models")
         return self._engine.core.publish(draft, now)
 
     async def _ask(

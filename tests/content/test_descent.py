@@ -60,6 +60,8 @@ def pair(kind, earlier, later):
         ("models", {}, LEFTOVER | NEW_FOLDER, Descent.OLDER_FILE),
         ("models", {}, {"sequence": 5}, Descent.CONTINUES),
         ("models", {}, {"sequence": 5, "life": Life(versions=2)}, Descent.OTHER_FOLDER),
+        ("models", {}, {"sequence": 5} | restarted_after(4), Descent.OTHER_FOLDER),
+        ("models", {}, restarted_after(4), Descent.CONTINUES),
         ("models", OFFLOADED, OFFLOADED, Descent.OFFLOADED),
         ("models", OFFLOADED, SAME_CONTENT, Descent.OFFLOADED),
         ("models", OFFLOADED, OFFLOADED | SAME_CONTENT, Descent.CONTINUES),

@@ -65,6 +65,40 @@ def test_holder_keeps_only_the_last_step_and_the_author_none():
     assert held(world, TRAINER) == ["best@3", "step-3@1"]
 
 
+def run_job(world, saves=2):
+    for _ in range(saves):
+        publish_with(world, TRAINER, "models", "best", life=Life(undoable=True), has_runs=True)
+
+
+def restart_job(world, times=1):
+    run_job(world)
+    for _ in range(times):
+        world.crash(TRAINER)
+        world.restart(TRAINER)
+        world.run(20.0)
+        run_job(world)
+    return world
+
+
+def test_holder_keeps_the_last_version_of_three_earlier_runs():
+    assert set(held(restart_job(cluster(), times=4))) == {f"best@{number}" for number in (4, 6, 8, 9, 10)}
+
+
+def test_end_of_a_run_goes_after_a_week_although_saves_go_on():
+    world = restart_job(cluster())
+    let_pass(world, WEEK - 1000)
+    run_job(world, saves=1)
+    assert held(world) == ["best@2", "best@4", "best@5"]
+    let_pass(world, 1000)
+    run_job(world, saves=1)
+    assert held(world) == ["best@5", "best@6"]
+
+
+def test_end_of_a_run_does_not_take_the_room_of_the_previous_version():
+    world = restart_job(cluster(keep=(Keep(kind="models", bytes=250 * KB),)))
+    assert held(world) == ["best@3", "best@4"]
+
+
 def test_amendment_is_no_step():
     world = cluster()
     key = save(world, "best").key

@@ -368,3 +368,54 @@ async def test_wait_gives_the_newest_step_folder_the_latest_time(start: Start, a
         os.utime(b.work / "models" / step, (arrival, arrival))
     await b.peer.wait_for_all("models")
     assert max(b.work.glob("models/step_*"), key=os.path.getmtime).name == "step_10"
+
+
+async def assert_rollback_gives(text: str, sequence: int, trainer: Machine, player: Machine) -> None:
+    assert last(player).read_text() != text
+    await trainer.peer.rollback("models", "last", sequence)
+    await rest()
+    assert last(player).read_text() == text
+
+
+@on(a=MIRROR, b=PLAYER)
+async def test_trained_model_outlasts_a_job_that_saves_before_the_first_scan(start: Start, a, b) -> None:
+    await train(a, trained := 2000 * "T")
+    await a.stop()
+    await train(a, 2000 * "A")
+    await start(a)
+    await rest()
+    for letter in "BC":
+        await train(a, 2000 * letter)
+    await b.stop(cleanly=True)
+    await start(b)
+    await rest()
+    assert "model_went_back" not in str(a.peer.status()["problems"])  # It looks like any restart.
+    await assert_rollback_gives(trained, 1, a, b)
+
+
+@pytest.mark.parametrize("unsent", ["A", "AB", "ABC"], ids=["behind", "level", "ahead"])
+def test_trained_model_outlasts_a_restored_trainer_that_saves_alone(tmp_path, unsent):
+    @on(a=MIRROR, b=PLAYER)
+    async def story(start: Start, a, b) -> None:
+        await train(a, 2000 * "O")
+        await a.stop(cleanly=True)
+        snapshot = a.disk.rename(a.disk.with_suffix(".snapshot"))  # Its files keep their signatures.
+        shutil.copytree(snapshot, a.disk)
+        await start(a)
+        for letter in "ST":
+            await train(a, 2000 * letter)
+        trained = await b.peer.wait_for("models", "last")
+        await a.stop()
+        await b.stop(cleanly=True)
+        shutil.rmtree(a.disk)
+        snapshot.rename(a.disk)
+        await start(a)
+        for letter in unsent:
+            await train(a, 2000 * letter)
+        await start(b)
+        await rest()
+        for letter in "XY":
+            await train(a, 2000 * letter)
+        await assert_rollback_gives(2000 * "T", trained.sequence, a, b)
+
+    story(tmp_path)

@@ -53,7 +53,7 @@ from ringgossip.protocol.catalog.drafts import (
     with_epoch,
     with_offload_mark,
 )
-from ringgossip.protocol.catalog.going_back import replaces_model, warning, with_way_back
+from ringgossip.protocol.catalog.going_back import may_begin_run, replaces_model, warning, with_way_back
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused
@@ -358,13 +358,21 @@ class Authorship:
             draft = with_way_back(known, draft, is_earlier_content=is_earlier, started=started)
         if is_source_gone and KINDS[key.kind].appends:
             known = None  # A log has no epoch to say that it continues none of its versions.
+        return self._with_run(key, draft, known)
+
+    def _with_run(self, key: ArtifactKey, draft: Draft, known: Record | None) -> Draft:
+        """Mark the first version of a live file or a shared model since our start as beginning a run."""
+        is_live = KINDS[key.kind].live
+        if draft.withdrawn and not is_live:
+            self._resumed.pop(key, None)  # A mirror goes through names without end.
         is_resumed = known is not None and self._resumed.get(key) == draft.life.resumed_at
-        if is_resumed or draft.amends or draft.withdrawn or not KINDS[key.kind].live:
+        if is_resumed or draft.amends or draft.withdrawn or not (is_live or may_begin_run(known, draft)):
             return draft
         # Any start may follow a restore, and we may pass the lost sequences before we hear of them.
         self._resumed[key] = draft.life.published_at
         last = 0 if known is None else known.sequence
-        return replace(draft, life=draft.life.resumed(last))
+        life = draft.life.resumed(last)
+        return replace(draft, life=life if is_live else life._replace(earlier_runs=b""))
 
     def _is_detached(self, known: Record) -> bool:
         """Return whether no file on this machine descends from our newest version."""

@@ -21,7 +21,7 @@ def draft_of(ticket: int, record: Record) -> Draft:
     """Return a draft that republishes this record."""
     return Draft(
         ticket, record.kind, record.name, record.size, record.chunk_size, record.root, record.metadata,
-        record.withdrawn, life=record.life,
+        record.withdrawn, life=record.life, has_runs=bool(record.life.resumed_at),
     )  # fmt: skip
 
 

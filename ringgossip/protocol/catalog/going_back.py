@@ -6,10 +6,15 @@ newest model. For a week, each version therefore names that model, and holders k
 
 The same holds for a new save on a machine that has started without the newest model: its job has resumed
 from an older one, or from nothing.
+
+The author cannot always notice that: its job may save before the first scan, and a restored data folder does
+not know what it has lost. So the saves of a name between two starts form a *run* (`Life.resumed_at`), and
+holders keep the last version of the latest runs for a week, without a warning.
 """
 
 import shlex
 from dataclasses import replace
+from itertools import groupby, pairwise
 from typing import Final
 
 from ringgossip.content.parts import is_note
@@ -21,6 +26,7 @@ from ringgossip.protocol.core import Draft
 
 _DAY: Final = 86_400_000  # in the milliseconds of `Life.published_at`
 _WEEK: Final = 7 * _DAY
+_MAX_RUNS: Final = 3  # A damaged machine may reboot again before its user notices.
 _MIN_BYTES: Final = 1024  # Pointers and flags often return to an earlier value.
 
 
@@ -58,6 +64,22 @@ def with_way_back(known: Record, draft: Draft, *, is_earlier_content: bool, star
     elif draft.withdrawn or is_undone or not is_recent:
         sequence, at = 0, 0
     return replace(draft, life=draft.life._replace(went_back_from=sequence, went_back_at=at))
+
+
+def may_begin_run(known: Record | None, draft: Draft) -> bool:
+    """Return whether a draft is a new save. The same content, signed again, stays in its run."""
+    if not (draft.has_runs and draft.life.undoable):
+        return False
+    if known is None or known.root != draft.root:
+        return True
+    return is_bundle(known) and known.metadata != dict(draft.metadata)  # It belongs to a new save.
+
+
+def ends_of_runs(versions: list[Record]) -> list[Record]:
+    """Return the last version of each earlier run that is still to be kept. Both lists are newest first."""
+    now = versions[0].life.published_at
+    ends = [next(run) for _, run in groupby(versions, key=lambda record: record.life.resumed_at)]
+    return [end for later, end in pairwise(ends) if now < later.life.resumed_at + _WEEK][:_MAX_RUNS]
 
 
 def warning(record: Record, wall: float) -> Problem | None:

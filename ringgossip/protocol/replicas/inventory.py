@@ -16,6 +16,7 @@ from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
 from ringgossip.identity import PeerId
+from ringgossip.protocol.catalog.going_back import ends_of_runs
 from ringgossip.protocol.core import NEVER, Drop, Effect, Finalise, Notice
 
 MAX_SUPERSEDED = 2
@@ -286,8 +287,13 @@ class Versions:
         """Return the versions that stay as `Reason.UNDO`, or will once their lease ends."""
         return [record for key in self._older for record in self._previous(key)]
 
-    def _previous(self, key: ArtifactKey) -> list[Record]:
-        """Return the last received version with another content, and the last before the file went back."""
+    def from_earlier_runs(self) -> list[Record]:
+        """Return those of `previous_versions` that stay only because their author has restarted."""
+        others = {record for key in self._older for record in self._previous(key, with_runs=False)}
+        return [record for record in self.previous_versions() if record not in others]
+
+    def _previous(self, key: ArtifactKey, *, with_runs: bool = True) -> list[Record]:
+        """Return the last received version with another content, and those that `going_back.py` keeps."""
         visible = self._visible.get(key)
         if visible is None or not visible.life.undoable:
             return []
@@ -296,7 +302,8 @@ class Versions:
         different = [record for record in valid if content_id(record) != content_id(visible)]
         different.sort(key=lambda record: -record.sequence)
         abandoned = [record for record in different if record.sequence <= visible.life.went_back_from]
-        previous = dict.fromkeys(different[:1] + abandoned[:1])
+        before_restarts = ends_of_runs([visible, *different]) if with_runs else []
+        previous = dict.fromkeys(different[:1] + abandoned[:1] + before_restarts)
         # The history usually has it, unless a replaced author has published the same content again.
         return [record for record in previous if record not in self._history(key)]
 

@@ -4,7 +4,8 @@ A shared folder guesses that a new file is good, and a mirror that a deleted one
 such a step as `Life.undoable`, and each holder then keeps what it had before:
 
 - the *previous version* of the name (`Reason.UNDO` in `inventory.py`);
-- the version that an older file replaced (`protocol/catalog/going_back.py`);
+- the version that an older file replaced, and the last before each of the author's latest starts
+  (`protocol/catalog/going_back.py`);
 - the last checkpoint that the mirror ended in each series. Expiry *sets it aside* instead of removing it.
 
 These copies serve `versions`, `wait --version` and `rollback`. They are not delivered, repaired or handed
@@ -114,8 +115,15 @@ class Undo:
         failed_download = self._largest_failed_download()
         releasable = self._bytes()
         out: Out = []
-        # The displaced ones go anyway, and may make enough room. Of the others, the largest goes first.
-        for record in sorted(copies, key=lambda record: (record not in displaced, -record.size)):
+        # The displaced ones go anyway, and may make enough room. Then go the ends of earlier runs, which are
+        # only a precaution. Of the others, the largest goes first.
+        precautions = set(self._versions.from_earlier_runs())
+        has_made_room = False
+        copies.sort(key=lambda record: (record not in displaced, record not in precautions, -record.size))
+        for record in copies:
+            if has_made_room and record not in precautions:
+                self.changed(now)  # `keep:` and `quota:` see that room only at the next check.
+                break
             if record in displaced:
                 reason = "it has expired"
             elif self._is_too_old(record, now):
@@ -130,6 +138,7 @@ class Undo:
             if not self._guard.obstacle(removal, now):
                 self._freed += record.size
                 releasable -= record.size
+                has_made_room |= record in precautions
                 out.append(removal)
         return out
 
