@@ -2,6 +2,7 @@
 
 import math
 import sqlite3
+from contextlib import suppress
 from functools import partial
 from threading import Event
 
@@ -11,7 +12,7 @@ from ringgossip.collecting.containment import Version, missing_game
 from ringgossip.collecting.faults import describe
 from ringgossip.content.kinds.jsonl import is_start_of_any
 from ringgossip.content.record import Record
-from ringgossip.errors import OperationFailed
+from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import ThreadPools
 from ringgossip.node.disk_effects import DiskHost
@@ -42,6 +43,18 @@ class CopyChecks:
             # the caller's request downloads the artifact from another node.
             self._host.perform(self._host.core.source_deleted(record, trio.current_time()))
         return intact
+
+    async def rehash_users_file(self, record: Record) -> None:
+        """Hash the user's file that is our copy, which `verify` does not. A mismatch starts a repair."""
+        if not self._store.is_users_file(record):
+            return
+        await self._pools.readers.call(partial(self._store.reopen, record))
+        chunk: int | None = 0
+        with suppress(StoreError):
+            while chunk is not None:
+                chunk = await self._pools.readers.call(
+                    partial(self._store.rehash, record, chunk, _HASHED_AT_ONCE)
+                )
 
     async def check(self, effect: CheckCopy) -> None:
         """Verify a copy that a request is about to return."""

@@ -612,6 +612,11 @@ class Store:
         place = self._holdings.table.version(record)
         return place is not None and place.kind is PlaceKind.USER
 
+    def reopen(self, record: Record) -> None:
+        """Have the next read open our copy by its path: an open descriptor outlives a replaced file."""
+        if (place := self._holdings.table.version(record)) is not None:
+            self._holdings.copies.files.reopen(place)
+
     def rehash(self, record: Record, start: int, budget: int) -> int | None:
         """Hash about `budget` bytes of our copy from chunk `start` on, even if it looks unchanged.
 

@@ -405,6 +405,9 @@ class Destination:
         elif isinstance(error, OSError | OperationFailed):
             if isinstance(error, SourceChanged):
                 await self._engine.copies.verify(error.record, math.inf)  # starts a repair if it is damaged
+                if (entry := self.planner.entry(slot)) and entry.key != error.record.key:
+                    # Another author's version may have replaced our source while it counted.
+                    await self._engine.copies.rehash_users_file(error.record)
             why = store_error(error, "it cannot be written") if isinstance(error, OSError) else error
             # A version is often superseded while it is being copied, which is no problem yet.
             if before.failures or not isinstance(error, SourceChanged | ChunkMissing):
