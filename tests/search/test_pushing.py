@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from ringgossip.net.thread_pools import Workers
 from ringgossip.node.sharing import scanner, watcher
 from ringgossip.storage.files import inotify
 from ringgossip.storage.files.openers import has_writer
@@ -82,6 +83,22 @@ async def test_incomplete_file_holds_back_the_rest_of_its_save(start: Start, a) 
         write(a, f"critic-{letter}.pth", data, hole)
         write(a, f"actor-{letter}.pth", MODEL)
         assert not {f"actor-{letter}.pth", f"critic-{letter}.pth"} & await published_soon(a)
+
+
+@alone
+async def test_scan_whose_result_is_handled_late_causes_no_pause(start: Start, a) -> None:
+    call = Workers.call
+
+    async def call_on_a_busy_loop(*arguments, **keywords):
+        result = await call(*arguments, **keywords)
+        await trio.sleep(5)
+        return result
+
+    with patch.object(Workers, "call", call_on_a_busy_loop):
+        await rest()
+    write(a, "best.pth", MODEL)
+    await rest()
+    assert await published_soon(a) == {"best.pth"}
 
 
 @alone

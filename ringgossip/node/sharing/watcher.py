@@ -15,6 +15,7 @@ from pathlib import Path
 
 import trio
 
+from ringgossip._base import clock
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.events import Event, StorageTrouble
@@ -113,6 +114,7 @@ class SharedFolder:
         self._has_new_save = False  # since the last scan began
         self._pause = trio.CancelScope()
         self._rested_at = -math.inf  # Until then, a save starts no scan.
+        self._scan_seconds = 0.0  # of the last scan
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
@@ -143,7 +145,7 @@ class SharedFolder:
                     self._unreadable = [] if first and isinstance(error, FileNotFoundError) else [""]
                 else:
                     self._complained, self._unreadable = False, list(skipped)
-                cooldown = (trio.current_time() - started) / _MAX_SCAN_DUTY
+                cooldown = self._scan_seconds / _MAX_SCAN_DUTY
                 self._leave_out_aliases(found)
                 await self.departures.publish()
                 now = trio.current_time()
@@ -176,7 +178,8 @@ class SharedFolder:
                 await self._await_next_scan(poll_at, now, cooldown, follows_save=follows_save)
 
     def _scan(self) -> tuple[dict[str, Signature], dict[str, str]]:
-        """Blocks."""
+        """Blocks. It times itself, or a busy event loop would pause the scans for ten times as long."""
+        began = clock.monotonic()
         found: dict[str, Signature] = {}
         try:
             self._events.watch(self.share.folder, self.scanner.active_folders)
@@ -185,6 +188,7 @@ class SharedFolder:
         finally:  # The whole folder may have been moved.
             if KINDS[self.share.kind].has_games and not self.share.as_:
                 self.departures.scanned(found)
+            self._scan_seconds = clock.monotonic() - began
 
     def _leave_out_aliases(self, found: dict[str, Signature]) -> None:
         """A link such as `latest.db` would double games. One that is listed may have readers, so it stays."""
