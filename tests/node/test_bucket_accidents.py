@@ -333,6 +333,25 @@ def test_bucket_that_is_slower_than_the_trainer_gets_whole_saves(layout: str, tm
     story(tmp_path)
 
 
+@on(a=MIRROR, b={"deliver": [{"kind": "models"}]})
+async def test_step_that_was_deleted_during_its_upload_is_restored(start: Start, a, b) -> None:
+    names_at = LAYOUTS["ranks"]
+    await add_bucket(start, a, prune=True)
+    permits = [True]
+    with (
+        patch.object(UploadSlots, "is_free", lambda *_: bool(permits and permits.pop())),
+        patch.object(UploadSlots, "next_release", lambda _, now: now + 5),
+    ):
+        for step in (1, 2):
+            await rotate(a, names_at(step), step)
+        assert sorted(model.name for model in a.peer.artifacts()) == names_at(2)
+        permits.append(True)
+        await rest()
+        await a.stop()
+    await b.stop()
+    assert await restored_steps(start, a, names_at(1)) == {1}
+
+
 @pytest.mark.parametrize("layout", ["fixed pair", "fixed shards"])
 def test_restore_finds_a_whole_save_behind_a_long_history(layout: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(index, "_MAX_HISTORY", 1)

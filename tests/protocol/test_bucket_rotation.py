@@ -1,12 +1,14 @@
 """The bucket keeps a mirror's checkpoint until it has a full later one."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from ringgossip.content.order import mirror_series
 from ringgossip.content.parts import parts_of
 from ringgossip.content.record import Life, Record
+from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.core import Draft
 from ringgossip.simulation.kernel import VERB
 from tests.protocol.test_bucket import KEYS, MB, bucket_of, spec, started
@@ -104,3 +106,71 @@ def test_file_is_pruned_although_its_uploads_never_pause():
         world.submit(0, draft, content)
         world.run(20.0)
     assert sum(key.startswith("files/") for key in bucket.objects) in (2, 3)
+
+
+class SlowLine:
+    """A trainer and a player. One of them writes to a bucket that takes `seconds` for each large file."""
+
+    SIZE = 9 * MB
+
+    def __init__(self, seconds: float, writer: int = 0) -> None:
+        keys = replace(KEYS, prune=True)
+        self.world = started(spec("a", None if writer else keys), spec("b", keys if writer else None))
+        self.bucket = bucket_of(self.world)
+        self.bucket.bytes_per_second = self.SIZE / seconds
+        self.inventory = self.world.nodes[writer].core.machines.inventory
+
+    def save(self, step: int, pattern: str = "step_{}/rank{}.pt", ranks: int = 8) -> list[Record]:
+        world = self.world
+        tickets = {pattern.format(step, rank): world.new_number() for rank in range(ranks)}
+        for name, ticket in tickets.items():
+            content = world.next_content(0, "models", name, self.SIZE)
+            life = Life(modified_ns=step * 10**9, series=mirror_series("models", name))
+            draft = Draft(ticket, "models", name, self.SIZE, content.chunk_size, content.root, {}, life=life)
+            world.submit(0, draft, content)
+        world.run(10.0)
+        return [world.publications[ticket].record for ticket in tickets.values()]
+
+    def expire(self, files: list[Record], *, is_rotated: bool = True) -> None:
+        node = self.world.nodes[0]
+        for file in files:
+            end = Life(expired=True, series=file.series, folder_length=file.name.find("/") + 1)
+            node.give(VERB, 0, node.core.expire, file, end if is_rotated else Life(expired=True))
+
+    def restores(self, files: list[Record]) -> bool:
+        ends = "".join(key for key in self.bucket.objects if key.endswith(".withdrawn"))
+        return all(self.bucket.has(file) and file.key.hash.hex() not in ends for file in files)
+
+
+@pytest.mark.parametrize(("pattern", "writer"), [("step_{}/rank{}.pt", 0), ("step_{}_rank{}.pt", 1)])
+def test_bucket_that_never_catches_up_always_has_a_whole_recent_step(pattern, writer):
+    line = SlowLine(seconds=13, writer=writer)
+    steps = [line.save(1, pattern)]
+    line.world.run(60.0)
+    for step in range(2, 15):
+        steps.append(line.save(step, pattern))
+        line.expire(steps[-2])
+        assert any(map(line.restores, steps[-9:]))
+        assert sum(not record.withdrawn for record in line.inventory.retained) <= 8 + 3
+    assert not line.restores(steps[0])
+    line.world.run(800.0)
+    assert [file for files in steps for file in files if line.bucket.has(file)] == steps[-1]
+    assert not line.inventory.retained
+
+
+def test_step_that_the_user_has_expired_is_not_finished():
+    line = SlowLine(seconds=20)
+    files = line.save(1)
+    line.expire(files, is_rotated=False)
+    line.world.run(1.0)
+    assert len(line.inventory.retained) == 3  # the running uploads
+
+
+def test_ends_are_not_checked_after_every_file_of_the_next_step():
+    line = SlowLine(seconds=3)
+    old = line.save(1, ranks=3)
+    line.save(2, ranks=30)
+    line.expire(old)
+    with patch.object(Successors, "are_missing", autospec=True, side_effect=Successors.are_missing) as check:
+        line.world.run(10.0)
+    assert 0 < check.call_count <= 2 * len(old)

@@ -8,6 +8,7 @@ from ringgossip.content.descent import descent
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.held_saves import HeldSaves
+from ringgossip.protocol.bucket.held_step import HeldStep
 from ringgossip.protocol.bucket.successors import Presence, Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.earlier import is_replicated
@@ -17,7 +18,7 @@ from ringgossip.protocol.replicas.inventory import Reason
 class Gaps:
     """Compares the bucket's contents with the catalog and with our copies."""
 
-    def __init__(self, context: Context, *, successors: Successors, saves: HeldSaves) -> None:
+    def __init__(self, context: Context, *, successors: Successors, saves: HeldSaves, step: HeldStep) -> None:
         self._me = context.me
         self._catalog = context.catalog
         self._rules = context.rules
@@ -26,11 +27,14 @@ class Gaps:
         self._contents = context.placement.bucket
         self._successors = successors
         self._saves = saves
+        self._step = step
 
     def lacking(self, newest: Record) -> Record | None:
         """Return the version or withdrawal that the bucket should have and lacks, if any."""
         stored = self._contents.sequence(newest.key)
         if self._catalog.unlisted(newest):
+            if (of_held_step := self._step.version_before(newest)) is not None:
+                return of_held_step
             # Without the withdrawal, a cluster that starts from the bucket would list the artifact again.
             # A cutoff ends other authors' names, so it is needed even if this artifact was never stored.
             is_needed = newest.withdrawn and (stored > 0 or newest.life.cutoff > 0)
@@ -52,9 +56,10 @@ class Gaps:
 
     def uploadable(self, lacking: Record) -> Record | None:
         """Return the version that we can upload next. Kept versions go first."""
-        if lacking.withdrawn:
+        newest = self._catalog.get(lacking.key) or lacking
+        if lacking.withdrawn or lacking == self._step.version_before(newest):
             return lacking
-        held = self._kept(self._catalog.get(lacking.key) or lacking)
+        held = self._kept(newest)
         if (latest := self._latest_usable(lacking)) is not None:
             held.append(latest)
         after = max(self._contents.sequence(lacking.key), lacking.life.since)

@@ -133,7 +133,7 @@ class Successors:
         """Return whether the bucket has `other`; `NONE` unless that replaces the name which ends."""
         if other.kind != end.kind or is_bundle(other):
             return Presence.NONE
-        is_rotated = end.series in (mirror_series(end.kind, end.name), kin_series(end))
+        is_rotated = _is_rotated(end)
         if is_rotated and not is_renamed and position(other)[0] < end.life.position:
             return Presence.NONE  # An older checkpoint that the trainer keeps, such as its best.
         if lacks_parts(other.life.parts, of=end.life.parts):
@@ -172,8 +172,7 @@ class Successors:
         return label != old and Counter(_role(file) for file in ending if not file.life.renamed) <= stored
 
     def _files(self, label: str, like: Record) -> list[Record]:
-        files = dict.fromkeys(self._group(label))
-        return [file for file in files if file.key[:2] == like.key[:2] and not is_bundle(file)]
+        return [file for file in self._group(label) if file.key[:2] == like.key[:2] and not is_bundle(file)]
 
     def _lacks_spread_files(self, other: Record, end: Record) -> bool:
         """Return whether the bucket lacks some of the `_spread_files` of a later save."""
@@ -228,16 +227,31 @@ class Successors:
             for record in self._catalog.records():
                 self._add(record)
             self._changes_left = len(self._index) + _SLACK
-        records = filter(None, map(self._catalog.in_memory, reversed(self._index.get(label, ()))))
+        records = filter(None, map(self._catalog.in_memory, _distinct(reversed(self._index.get(label, ())))))
         wanted = (record for record in records if with_ends or not record.withdrawn)
         return (record for record in wanted if label in _labels(record))
 
 
-def _labels(record: Record) -> list[int | bytes | str]:
+def _distinct(key_hashes: Iterable[bytes]) -> Iterator[bytes]:
+    """Skip repetitions lazily: most searches of a long series end early."""
+    seen = set()
+    for key_hash in key_hashes:
+        if key_hash not in seen:
+            seen.add(key_hash)
+            yield key_hash
+
+
+@lru_cache(1)
+def _is_rotated(end: Record) -> bool:
+    return end.series in (mirror_series(end.kind, end.name), kin_series(end))
+
+
+@lru_cache(4096)
+def _labels(record: Record) -> tuple[int | bytes | str, ...]:
     if not record.series:
-        return [record.root]
+        return (record.root,)
     spread = _spread_labels(record.name) if record.kind == "models" else ()
-    return [*all_series(record), record.root, *numbered_folders(record.name), *_steps(record), *spread]
+    return (*all_series(record), record.root, *numbered_folders(record.name), *_steps(record), *spread)
 
 
 @lru_cache(4096)

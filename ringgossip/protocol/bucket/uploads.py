@@ -28,6 +28,7 @@ from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.bucket.held_saves import HeldSaves
+from ringgossip.protocol.bucket.held_step import HeldStep
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Prune, Rebase, Unproven, Upload, Uploaded
 from ringgossip.protocol.bucket.prune_queue import PruneQueue
 from ringgossip.protocol.bucket.slots import LARGE, Length, UploadSlots
@@ -117,7 +118,8 @@ class Uploads:
             catalog=context.catalog, contents=contents, is_held=context.placement.holders
         )
         self._saves = HeldSaves(context, is_due=self._is_due)
-        self._gaps = Gaps(context, successors=self._successors, saves=self._saves)
+        self._step = HeldStep(context)
+        self._gaps = Gaps(context, successors=self._successors, saves=self._saves, step=self._step)
         self.to_prune = PruneQueue(
             context,
             settings=settings,
@@ -125,7 +127,7 @@ class Uploads:
             successors=self._successors,
             is_caught_up=is_caught_up,
         )
-        self._deferred: dict[bytes, None] = {}  # key hashes for which `_awaits_another` holds
+        self._deferred: dict[bytes, bool] = {}  # key hash that `_awaits_another` -> whether it is an end
         self._deadlines = Deadlines()
         self._ready: dict[tuple[str, Length], dict[bytes, None]] = {
             (kind, length): {} for kind in kinds_by_rank() for length in Length
@@ -163,8 +165,16 @@ class Uploads:
             pending.attempts = 0
         if pending is not None or self._gaps.is_incomplete(record):
             self.changed(record, now)
-        while self._deferred:
-            self._deadlines.set(("", self._deferred.popitem()[0]), now)
+        for key_hash in reversed(self._worth_rechecking()):
+            del self._deferred[key_hash]
+            self._deadlines.set(("", key_hash), now)
+
+    def _worth_rechecking(self) -> list[bytes]:
+        """Return the deferred artifacts to decide again after an upload. The others have their deadlines."""
+        if not self._step.files():
+            return list(self._deferred)
+        # An end waits for a whole step. Checking each after every file is cubic in the number of ranks.
+        return [key_hash for key_hash, is_end in self._deferred.items() if not is_end]
 
     def hurry_if_ours(self, record: Record, now: float) -> bool:
         """Hurry a version if this node has yet to upload it, or may have to; return whether that is so."""
@@ -184,6 +194,7 @@ class Uploads:
 
     def drain(self, now: float, origin: str | None = None) -> Out:
         """Hurry everything that we hold and the bucket lacks, or only the artifacts of `origin`."""
+        self._step.release()  # The remaining time belongs to the listed files.
         out: Out = []
         for record in self._versions.all_visible() if self._holders.ours else ():
             is_covered = origin in (None, record.origin)
@@ -218,7 +229,7 @@ class Uploads:
                 self._access.retry(now)  # A full bucket may have room again.
         self._versions.release(record)
         self.changed(record, now)
-        for affected in (key_hash, *self._deferred):
+        for affected in (key_hash, *self._worth_rechecking()):
             out += self._decide(affected, now)  # at once, so that a drain sees what is left
         return out
 
@@ -302,7 +313,9 @@ class Uploads:
         if self._saves.is_unsent(key.hash):
             self._saves.release(key.hash)
         self._pending.pop(key.hash, None)
+        self._deferred.pop(key.hash, None)
         self._unqueue(key)
+        self._step.unqueued(key.hash)
 
     def _unqueue(self, key: ArtifactKey) -> None:
         for length in Length:
@@ -310,6 +323,15 @@ class Uploads:
 
     def _decide(self, key_hash: bytes, now: float) -> Out:
         """Queue an artifact for upload, pull it, ask its writer, or set a time to look again."""
+        out = self._next_action(key_hash, now)
+        if not self._is_queued(key_hash):
+            self._step.unqueued(key_hash)
+        return out
+
+    def _is_queued(self, key_hash: bytes) -> bool:
+        return any(key_hash in ready for ready in self._ready.values())
+
+    def _next_action(self, key_hash: bytes, now: float) -> Out:
         self._saves.update(key_hash, now)
         newest = self._catalog.with_key_hash(key_hash)
         pending = self._pending.get(key_hash)
@@ -326,7 +348,7 @@ class Uploads:
             return []
         record = self._gaps.uploadable(lacking)
         if self._awaits_another(lacking, record, writers):
-            self._deferred[key_hash] = None
+            self._deferred[key_hash] = lacking.withdrawn
             self._deadlines.set(("", key_hash), now + _RECHECK.delay(1))
             return []
         if record is not None:
@@ -355,6 +377,7 @@ class Uploads:
         due = self._due(record, pending, writers) if self._me in writers else NEVER
         if now >= due and self._claims.claimant(key_hash, now) is None:
             self._ready[record.kind, self._length(record)][key_hash] = None
+            self._step.queued(record)
             return []
         if not now < due < NEVER:  # Another member uploads it.
             due = pending.back_off(now)
@@ -410,9 +433,10 @@ class Uploads:
         if not (self._access.writing.works and self._discovery.first_read.is_loaded):
             return out
         for (kind, length), ready in self._ready.items():
-            for key_hash in list(islice(ready, _BATCH)):
+            for _ in range(min(len(ready), _BATCH)):
                 if not self._slots.is_free(kind, length, now):
                     break
+                key_hash = next((held for held in self._step.files() if held in ready), next(iter(ready)))
                 del ready[key_hash]
                 self._saves.update(key_hash, now)
                 record = self._next_version(key_hash)
@@ -421,6 +445,7 @@ class Uploads:
                 else:
                     self._slots.take(key_hash, kind, length, now)
                     out += self._upload(record, now)
+                    self._step.started(record)
         return out
 
     def _start_pruning(self, now: float) -> Out:
@@ -543,7 +568,7 @@ class Uploads:
             return "it is still being uploaded"
         if self._access.problem or self._pending[key_hash].not_before != -NEVER:
             return "its upload has failed"
-        if key_hash in self._deferred or any(key_hash in ready for ready in self._ready.values()):
+        if key_hash in self._deferred or self._is_queued(key_hash):
             return "it waits for other uploads"
         return "this node has not received it, or another is uploading it"
 
