@@ -55,6 +55,11 @@ async def arrived(receiver: Node, bodies: dict[int, bytes]) -> None:
     assert all(hash_bytes(receiver.chunks.written[index]) == hash_bytes(bodies[index]) for index in bodies)
 
 
+async def sender_is_idle(sender: Node) -> None:
+    """The receiver may close first. Until the sender has timed out too, it opens nothing for a second."""
+    await until_async(lambda: not sender.links._budget.senders)
+
+
 async def warm_up(sender: Node, receiver: Node, count: int = FIRST) -> None:
     await arrived(receiver, give(sender, receiver, 1))
     await until_async(lambda: len(connections(sender)) == len(connections(receiver)) == count)
@@ -114,6 +119,7 @@ async def test_idle_connections_are_closed_except_one_and_that_is_no_failure(nod
         monkeypatch.setattr(streams_module, "LAST_IDLE_TIMEOUT", 0.0)
         await until_async(lambda: alice.links._budget.open == bob.links._budget.open == 0)
         assert not alice.core.told("bulk_failed") and not bob.core.told("bulk_failed")
+        await sender_is_idle(alice)
         monkeypatch.setattr(streams_module, "IDLE_TIMEOUT", 1e9)
         monkeypatch.setattr(streams_module, "LAST_IDLE_TIMEOUT", 1e9)
         await warm_up(alice, bob)
@@ -134,6 +140,7 @@ async def test_threads_end_with_the_last_connection_and_return_with_the_next(nod
                 idle.setattr(streams_module, "IDLE_TIMEOUT", 0.0)
                 idle.setattr(streams_module, "LAST_IDLE_TIMEOUT", 0.0)
                 await until_async(lambda: not bulk_threads())
+                await sender_is_idle(alice)
 
 
 @pytest.mark.parametrize(
