@@ -228,3 +228,16 @@ def test_offloading_an_unchanged_model_leaves_another_authors_later_one_current(
           - offload: {by: a, name: best.pth, at: 24}
     """)
     assert ending.node("c").core.query.latest("models", "best.pth").origin == "b"
+
+
+def test_author_may_keep_as_many_names_as_the_largest_newest_of_its_series() -> None:
+    ending = play("""
+        peers:
+          - {name: a, retention: [{kind: models, match: step-*, newest: 2, authors: all}]}
+          - {name: b, retention: [{kind: models, match: step-*, newest: 1, authors: all}]}
+        workload:
+          - publish: {by: b, name: step-1}
+          - publish: {by: a, name: step-2, at: 12}
+          - publish: {by: b, name: step-3, at: 24}
+    """)
+    assert ending.held("b") == ["a/step-2@1", "b/step-1@1", "b/step-3@1"]

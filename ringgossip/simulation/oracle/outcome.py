@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from ringgossip.config.settings import RetentionRule
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
@@ -170,9 +171,19 @@ class Outcome:
                 if ledger.surely_newer(ledger.version_of[one], version) and one.kind in author.reads
                 if is_safe({each.name: each.lasting for each in staying if one in each.held}, author.name)
             ]
-            if len(newer) >= rule.newest:
+            if len(newer) >= max(rule.newest, self._count_of_others(here, author, rule)):
                 return True
         return False
+
+    def _count_of_others(self, here: Machine, author: Machine, rule: RetentionRule) -> int:
+        """Return the largest `newest` among other authors' listed names, which binds `author` too."""
+        counts = (
+            other.life.newest
+            for other in here.known.values()
+            if other.origin != author.name and not here.unlisted(other) and not other.life.pinned
+            if series_of(author.retention, other.key) == rule
+        )
+        return max(counts, default=0) if rule.authors == "all" else 0
 
     def _space(self, here: Machine, shown: Shown) -> Iterator[Violation]:
         oracle, ledger = self._oracle, self._ledger
