@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.pointers import target_of
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.kinds import KINDS
 from ringgossip.simulation.oracle.folders import Folder
 from ringgossip.simulation.oracle.ledger import Cause, Machine, is_safe, matching, series_of
@@ -87,7 +87,7 @@ class Outcome:
             hiding = {one for one in named if ledger.may_be_outnumbered(one.records[0])}
             renamed = {one for one in named if ledger.is_renamed(one.records[0])}
             is_due = any(hiding | renamed <= one.beats for one in available)
-            if is_due and counting not in held:
+            if is_due and counting not in held and not _holds_before_amendment(here, counting):
                 rollback = counting is not None and "rollback_of" in counting.metadata
                 guarantee = "reports_true" if rollback else "latest_counts"
                 fault = "a rollback never completes" if rollback else "no available version counts"
@@ -296,3 +296,10 @@ class Outcome:
                 for name, collected in collectors.items():
                     if not own <= collected:
                         yield Violation("epochs_kept", "a collector lacks games", f"{name} does; {what}")
+
+
+def _holds_before_amendment(here: Machine, record: Record | None) -> bool:
+    """Return whether a node has this version with earlier terms. `wait` then completes it from that copy."""
+    return record is not None and any(
+        held.key == record.key and publication_of(held) == publication_of(record) for held in here.held
+    )
