@@ -241,3 +241,38 @@ def test_author_may_keep_as_many_names_as_the_largest_newest_of_its_series() -> 
           - publish: {by: b, name: step-3, at: 24}
     """)
     assert ending.held("b") == ["a/step-2@1", "b/step-1@1", "b/step-3@1"]
+
+
+def test_newest_acts_once_a_drained_holder_counts_again() -> None:
+    ending = play("""
+        peers: [{name: a, retention: [{kind: models, match: step-*, newest: 1}]}, {name: b}]
+        copies: 1
+        safety: 120
+        workload:
+          - drain: {peers: b, seconds: 8, at: 8}
+          - publish: {by: a, name: step-1, at: 20}
+          - publish: {by: a, name: step-2, at: 25}
+    """)
+    assert ending.listed("a") == ["a/step-2@1"]
+
+
+@pytest.mark.parametrize("reader", ["a", "c"])
+def test_version_is_obtainable_when_no_node_holds_its_amendment(reader: str) -> None:
+    ending = play(f"""
+        peers:
+          - {{name: a, retention: [{{kind: models, versions: 2}}], share: [{{kind: models}}]}}
+          - {{name: b}}
+          - {{name: c, keep: [{{kind: models, seconds: 8}}]}}
+        copies: 3
+        safety: 100
+        network: {{latency: 0.002}}
+        workload:
+          - publish: {{by: a, name: best.pth, at: 13.5}}
+          - save: {{by: a, name: best.pth, size: 4 KiB, at: 29.5}}
+          - offload: {{by: a, name: best.pth, at: 56.5}}
+          - drain: {{peers: b, seconds: 15, destroy: true, at: 57}}
+          - wait: {{by: {reader}, name: best.pth, at: 90}}
+        faults: [wall_clock: {{peer: a, by: -20, at: 21.5}}]
+    """)
+    [answer] = ending.answers(reader, "wait")
+    assert answer.record.size == 4096

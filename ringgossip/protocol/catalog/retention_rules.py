@@ -29,7 +29,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out
 
 _DELAY: Final = 1.0  # seconds to wait, so that one pass handles many publications and receipts
-_RETRY: Final = 30.0  # recheck delay, in case a record that we signed fails to persist
+_RETRY: Final = 30.0  # recheck delay, while a rule is stuck, or a signed record may fail to persist
 _BATCH: Final = 200  # records signed per pass
 _STUCK: Final = 60.0  # seconds until a rule that waits for safe copies is reported
 
@@ -159,6 +159,8 @@ class RetentionRules:
         listed = self._listed()
         plan = self._plan(listed)
         self._stuck = {rule: self._stuck.get(rule, now) for rule in plan.stuck}
+        if plan.stuck:
+            self._due = now + _RETRY  # Copies also become safe without a receipt, when a drained node stays.
         return self._sign(listed, plan, now)
 
     def _plan(self, listed: list[Record]) -> _Plan:
