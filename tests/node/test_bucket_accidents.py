@@ -280,8 +280,8 @@ async def test_restored_node_is_shown_its_own_games(start: Start, a) -> None:
     assert await a.peer.wait_for_all("games") == []
 
 
-@on(a=MIRROR)
-async def test_shards_that_make_no_stored_save_are_reported(start: Start, a) -> None:
+@on(a=MIRROR, b={})
+async def test_shards_that_make_no_stored_save_are_reported(start: Start, a, b) -> None:
     put = FolderBackend.put
 
     def put_all_but_one_shard(backend: FolderBackend, key: str, *content) -> None:
@@ -290,6 +290,9 @@ async def test_shards_that_make_no_stored_save_are_reported(start: Start, a) -> 
         put(backend, key, *content)
 
     await add_bucket(start, a)
+    await b.stop()
+    b.settings["bucket"] = a.settings["bucket"]  # A second writer must not silence the report.
+    await start(b)
     with patch.object(Access, "fault", autospec=True, side_effect=Access.fault) as fault:
         with patch.object(FolderBackend, "put", put_all_but_one_shard):
             for step in (1, 2, 3):

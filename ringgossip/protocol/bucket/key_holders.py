@@ -47,6 +47,7 @@ class _Access(NamedTuple):
     kinds: tuple[str, ...]
     joined: bool
     marker: str
+    is_older: bool  # Its release is before 0.6.0, which brought `BACKUPS`.
 
     def is_same_bucket(self, other: "_Access") -> bool:
         return self.marker == other.marker if self.marker and other.marker else self.bucket == other.bucket
@@ -58,14 +59,15 @@ def _access_of(abilities: frozenset[str]) -> _Access | None:
             mask = int(found[3], 16)
             kinds = tuple(kind for bit, kind in enumerate(kinds_of(abilities)) if mask >> bit & 1)
             marker = min((other for other in abilities if other.startswith("marker:")), default="")
-            return _Access(found[1], found[2], kinds, JOINED in abilities, marker)
+            return _Access(found[1], found[2], kinds, JOINED in abilities, marker, BACKUPS not in abilities)
     return None
 
 
 def is_older_writer(abilities: frozenset[str], kind: str) -> bool:
-    """Return whether a member may upload a kind with a release before 0.6.0, which brought `BACKUPS`."""
-    access = None if BACKUPS in abilities else _access_of(abilities)
-    return access is not None and kind in access.kinds  # While its writes fail, its mode is `READS`.
+    """Return whether a member may upload a kind with a release before 0.6.0."""
+    access = _access_of(abilities)
+    # The mode does not matter: it is `READS` while the member's writes fail.
+    return access is not None and access.is_older and kind in access.kinds
 
 
 class KeyHolders:
@@ -163,6 +165,10 @@ class KeyHolders:
         An origin uploads its own versions. Otherwise members that want the version anyway come first, then
         those that may receive it, and lasting nodes before ephemeral ones.
         """
+        members = self._members(record.kind, writes)
+        if len(members) <= 1:
+            return members
+        key = self._upload_key(record, members) if writes else record.key.hash
 
         def rank(peer: PeerId) -> tuple[int, bool, float]:
             member = self._membership.member(peer)
@@ -173,10 +179,18 @@ class KeyHolders:
                 fit = 1
             else:
                 fit = 2 if self.may_receive(peer, record) else 3
-            return fit, member.facts.ephemeral, -rendezvous(record.key.hash, peer, 1.0)
+            return fit, member.facts.ephemeral, -rendezvous(key, peer, 1.0)
 
-        members = self._members(record.kind, writes)
-        return sorted(members, key=rank) if len(members) > 1 else members
+        return sorted(members, key=rank)
+
+    def _upload_key(self, record: Record, writers: list[PeerId]) -> bytes:
+        """Return the rendezvous key of an upload. Versions with the same key get the same writer."""
+        if record.kind != "models":
+            return record.key.hash
+        if any(self.ours[writer].is_older for writer in writers):
+            return record.key.hash  # It ranks by file. If we differed, each would wait for the other.
+        # Writers that split a save fall behind at different rates, and then upload parts of different saves.
+        return hash_bytes(record.origin.encode())
 
     def may_receive(self, peer: PeerId, record: Record) -> bool:
         """Return whether a member's rights and settings let it have a version."""

@@ -19,7 +19,7 @@ from ringgossip._base.backoff import Backoff
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.archive import Summary
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.shards import index_of
+from ringgossip.content.shards import index_of, shard_count, shard_names
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.bucket.access import Access
@@ -36,7 +36,7 @@ from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.lateness import Timeline
-from ringgossip.protocol.membership.node_metadata import EPOCHS, LIFECYCLE
+from ringgossip.protocol.membership.node_metadata import BACKUPS, EPOCHS, LIFECYCLE
 from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
@@ -106,6 +106,7 @@ class Uploads:
         self._rules = context.rules
         self._versions = context.versions
         self._placement = context.placement
+        self._replica_map = context.replica_map
         self._transfer = context.transfer
         self._contents = contents
         self._holders = contents.key_holders
@@ -237,6 +238,7 @@ class Uploads:
         self.to_prune.uploaded(record)
         if result.is_base:
             self.to_prune.base_added(record)
+        self._subscribe_older_origin(record)
         out = self._discovery.uploaded(record, now)
         out += self._report_torn_saves(record, now)
         if result.kept is not None:
@@ -248,10 +250,19 @@ class Uploads:
             out += self._run(Rebase(record), now)
         return out
 
+    def _subscribe_older_origin(self, record: Record) -> None:
+        """Report uploads to a model's origin of 0.3.0 to 0.5.0. It ranks by file, and may not ask us."""
+        if record.kind != "models" or len(self._holders.writers()) <= 1:
+            return
+        for member in self._membership.members():
+            is_older = LIFECYCLE in member.facts.abilities and BACKUPS not in member.facts.abilities
+            if is_older and member.is_live and member.name == record.origin:
+                self._discovery.watch(member.peer)
+
     def _report_torn_saves(self, record: Record, now: float) -> Out:
         """Report a model of which no save could be held until it was stored, as on a full disk."""
         index = index_of(record.name)
-        if index is None or len(self._holders.writers()) > 1:  # We know only our own uploads.
+        if index is None or not self._writes_all_shards(record, index):  # We know only our own uploads.
             return []
         torn = self.to_prune.uploads_since_whole_save(record)
         if not torn:
@@ -263,6 +274,11 @@ class Uploads:
             "free the disk for a copy of them, save less often, or into a new folder `checkpoint-N` each time"
         )
         return self._access.fault(index.encode(), line, now)
+
+    def _writes_all_shards(self, record: Record, index: str) -> bool:
+        names = (index, *shard_names(index, shard_count(record.name)))
+        files = (self._catalog.get(record.key._replace(name=name)) for name in names)
+        return all(map(self._holders.is_ours_to_write, filter(None, files)))
 
     def _may_rebase(self, key_hash: bytes, now: float) -> bool:
         """Return whether to begin a new base now. If not, the next patch asks again."""
@@ -317,6 +333,15 @@ class Uploads:
         self._unqueue(key)
         self._step.unqueued(key.hash)
 
+    def _queue(self, record: Record) -> None:
+        """Queue a version. A model keeps its turn, or the file that is saved last might never get one."""
+        ready = self._ready[record.kind, self._length(record)]
+        keeps_turn = record.kind == "models" and not record.withdrawn and record.key.hash in ready
+        if not keeps_turn:
+            self._unqueue(record.key)
+            ready[record.key.hash] = None
+        self._step.queued(record)
+
     def _unqueue(self, key: ArtifactKey) -> None:
         for length in Length:
             self._ready.get((key.kind, length), {}).pop(key.hash, None)
@@ -343,16 +368,18 @@ class Uploads:
         if lacking is None or not writers:
             self._forget(newest.key)
             return []
-        self._unqueue(newest.key)
         if key_hash in self._running:
+            self._unqueue(newest.key)
             return []
         record = self._gaps.uploadable(lacking)
         if self._awaits_another(lacking, record, writers):
+            self._unqueue(newest.key)
             self._deferred[key_hash] = lacking.withdrawn
             self._deadlines.set(("", key_hash), now + _RECHECK.delay(1))
             return []
         if record is not None:
             return self._schedule(record, pending, writers, now)
+        self._unqueue(newest.key)
         self._deadlines.set(("", key_hash), pending.back_off(now))
         may_pull = pending.is_urgent or not self._placement.draining
         return self._pull(lacking, now) if writers[0] == self._me and may_pull else []
@@ -372,13 +399,14 @@ class Uploads:
             and not pending.attempts
         ):
             # The bucket usually has it, from the time when it was the newest.
+            self._unqueue(record.key)
             self._deadlines.set(("", key_hash), pending.back_off(now))
             return self._discovery.describe(key_hash, now)
-        due = self._due(record, pending, writers) if self._me in writers else NEVER
+        due = self._due(record, pending, writers, now) if self._me in writers else NEVER
         if now >= due and self._claims.claimant(key_hash, now) is None:
-            self._ready[record.kind, self._length(record)][key_hash] = None
-            self._step.queued(record)
+            self._queue(record)
             return []
+        self._unqueue(record.key)
         if not now < due < NEVER:  # Another member uploads it.
             due = pending.back_off(now)
         self._deadlines.set(("", key_hash), due)
@@ -402,7 +430,7 @@ class Uploads:
                 return self._unsent.say(peer, EarlierOffer(record.packed, True))
         return []
 
-    def _due(self, record: Record, pending: _Pending, writers: list[PeerId]) -> float:
+    def _due(self, record: Record, pending: _Pending, writers: list[PeerId], now: float) -> float:
         """Return when we should upload a version that we hold."""
         assert self._settings is not None
         if self._gaps.is_earlier(record):
@@ -416,7 +444,16 @@ class Uploads:
             return max(paced, pending.not_before)
         if writers[0] in self._placement.holders(record) and not record.withdrawn:
             return NEVER  # It has the version, and would not advertise itself if the bucket failed it.
+        if self._is_catching_up(writers[0], record, now):
+            return NEVER  # Our later version would take the place of one in the save that it holds.
         return max(pending.since + interval + TAKEOVER * writers.index(self._me), pending.not_before)
+
+    def _is_catching_up(self, writer: PeerId, record: Record, now: float) -> bool:
+        """Return whether a writer is at work, and has a version of this model that is still to go up."""
+        if record.kind != "models" or record.withdrawn or not self._claims.is_busy(writer, now):
+            return False
+        held = self._replica_map.latest_held(record.key.hash).get(writer, 0)
+        return held > max(self._contents.sequence(record.key), record.life.since)
 
     def _pull(self, record: Record, now: float) -> Out:
         if not self._holders.may_receive(self._me, record):

@@ -1,0 +1,83 @@
+"""Several writers upload for a trainer without keys, to a bucket that is slower than its saves."""
+
+from dataclasses import replace
+
+import pytest
+
+from ringgossip.content.joint_saves import pack_partners
+from ringgossip.content.record import Life, Record
+from ringgossip.protocol.bucket import uploads as uploading
+from ringgossip.protocol.core import Draft
+from ringgossip.protocol.membership.node_metadata import BACKUPS, MemberFacts
+from ringgossip.protocol.policy.wanting import rendezvous
+from ringgossip.simulation.world import World
+from tests.protocol.test_bucket import KEYS, MB, bucket_of, publish, receipt, spec, started, uploads
+
+NAMES = [f"last/rank{rank}.pt" for rank in range(12)]
+
+
+def cluster(seconds_per_file: float) -> World:
+    world = started(spec("trainer"), spec("a", KEYS), spec("b", KEYS))
+    bucket_of(world).bytes_per_second = MB / seconds_per_file
+    return world
+
+
+def save(world: World, *, is_joint: bool = True) -> list[Record]:
+    contents = {name: world.next_content(0, "models", name, MB) for name in NAMES}
+    tickets = {name: world.new_number() for name in NAMES}
+    for name, content in contents.items():
+        partners = pack_partners((other, contents[other].root) for other in NAMES if other != name)
+        life = Life(partners=partners if is_joint else b"")
+        draft = Draft(tickets[name], "models", name, MB, content.chunk_size, content.root, {}, life=life)
+        world.submit(0, draft, content)
+    world.run(10.0)
+    return [world.publications[ticket].record for ticket in tickets.values()]
+
+
+def advertise_older_release(monkeypatch: pytest.MonkeyPatch, older: int) -> None:
+    current_facts = World.facts_of
+
+    def facts(world: World, index: int) -> MemberFacts:
+        current = current_facts(world, index)
+        return replace(current, abilities=current.abilities - {BACKUPS}) if index == older else current
+
+    monkeypatch.setattr(World, "facts_of", facts)
+
+
+@pytest.fixture(autouse=True)
+def every_file_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploading, "LARGE", 0)
+
+
+def test_one_writer_uploads_a_whole_save_however_long_it_takes(monkeypatch):
+    monkeypatch.setattr(uploading, "TAKEOVER", 25.0)
+    world = cluster(seconds_per_file=11)
+    saves = [save(world) for _ in range(7)]
+    assert any(all(map(bucket_of(world).has, files)) for files in saves)
+    assert len({writer for writer, _, _ in uploads(world)}) == 1
+
+
+def test_model_that_is_overwritten_keeps_its_turn():
+    world = cluster(seconds_per_file=11)
+    for _ in range(5):
+        save(world, is_joint=False)
+    assert {name for _, name, _ in uploads(world)} == set(NAMES)
+
+
+def test_writers_rank_by_file_beside_an_older_one(monkeypatch):
+    advertise_older_release(monkeypatch, older=2)
+    world = cluster(seconds_per_file=0.1)
+
+    def writer_of(file: Record) -> str:
+        return max(world.nodes[1:], key=lambda node: rendezvous(file.key.hash, node.core.me, 1.0)).name
+
+    expected = [(writer_of(file), file.name, 1) for file in save(world)]
+    assert sorted(uploads(world)) == sorted(expected)
+
+
+def test_older_trainer_learns_of_an_upload_by_a_writer_that_it_did_not_ask(monkeypatch):
+    advertise_older_release(monkeypatch, older=0)
+    monkeypatch.setattr(uploading.Uploads, "_ask_writer", lambda *_: [])
+    monkeypatch.setattr(uploading.Discovery, "list_wanted", lambda *_: [])
+    world = cluster(seconds_per_file=0.1)
+    assert "(bucket)" in receipt(world, 0, publish(world, 0, "models", "best.pt"))
