@@ -77,6 +77,23 @@ def test_version_that_the_user_keeps_or_has_ended_is_not_extracted(life):
     assert Holder(life).begin() is None
 
 
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_offered_predecessors_are_extracted_once_all_are_here_unless_a_program_asked(is_requested):
+    node = Holder()
+    offered = node.first, node.second
+    for record in offered:
+        node.m.versions.lost(record)
+        node.m.earlier.fetch(record, 0.0)
+    if is_requested:
+        node.m.history.fetch(node.first, 0.0)
+    for now, record in enumerate(offered):
+        node.m.earlier.wake(now)
+        assert node.begin(now) is None
+        node.m.versions.became_visible(record, False, now)
+    node.m.earlier.wake(2.0)
+    assert node.begin(2.0).predecessor == (node.second if is_requested else node.first)
+
+
 def test_leaving_node_extracts_nothing():
     node = Holder()
     node.m.rules.is_leaving = True

@@ -369,8 +369,11 @@ class EarlierVersions:
                 continue
             record = queue.first
             self._versions.expect_predecessor(record, is_replicated(record))
-            if not self._gives_way(record):
-                out += self._history.fetch(record, now, lease=is_replicated(record))
+            if self._gives_way(record):
+                continue
+            if is_replicated(record) and record != self._catalog.get(key):
+                self._versions.lease(record, now, is_requested=False)
+            out += self._history.fetch(record, now, lease=False)
         self._renew_at = now + _RENEW if self._fetching else NEVER
         return out
 

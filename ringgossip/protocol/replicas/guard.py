@@ -66,6 +66,7 @@ WITH_SUBJECT: Final = "the file of these sidecars is still here"
 RENAMED: Final = "its file was renamed, and `versions` keeps the history"
 OFFLOADED: Final = "it was offloaded, and only a later file of its name has ended"
 LEASED: Final = "a program requested this very version in the last minutes"
+MORE_COMING: Final = "more earlier versions of it are arriving"
 UNCOMPARED: Final = "its predecessor has yet to be compared with it"
 OTHERS_GAMES: Final = "it has the deleted games of another node's database, which is still listed"
 KEPT_GAMES: Final = "`revoke` kept these games as this node's own; `withdraw` those first"
@@ -224,8 +225,10 @@ class Guard:
         return NOT_CONTAINED if visible is None or descent(newest, visible).may_lack_data else ""
 
     def _extracted_obstacle(self, removal: RemoveCopy) -> str:
-        if self._versions.is_leased(removal.record):
+        if self._versions.is_requested(removal.record):
             return LEASED
+        if self._versions.awaits_neighbour(removal.record):
+            return MORE_COMING  # A nearer successor gives a smaller extract.
         if removal.record in self._inventory.retained:
             return RELIED_ON
         if self._versions.is_comparison_stale(removal.record, removal.within[0]):

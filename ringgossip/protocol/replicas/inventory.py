@@ -140,6 +140,7 @@ class Versions:
         self._predecessors = 0
         self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
+        self._requested: set[Record] = set()  # leased for a program, and not only for replication
         self._to_keep: dict[ArtifactKey, Record] = {}  # see `keep_when_superseded`
         self._relied_on: dict[Record, int] = {}  # predecessor -> the last sequence given to `rely_on`
         self._check_at = NEVER
@@ -307,17 +308,28 @@ class Versions:
         # The history usually has it, unless a replaced author has published the same content again.
         return [record for record in previous if record not in self._history(key)]
 
-    def lease(self, record: Record, now: float) -> None:
+    def lease(self, record: Record, now: float, *, is_requested: bool = True) -> None:
         """Keep an older version for `LEASE` seconds, also if it has yet to arrive."""
         if record.store == self._store and self._inventory.holds(record) and record not in self._leases:
             return  # Our own older version cannot be kept: the user's file has been overwritten since.
         self._leases.pop(record, None)
         self._leases[record] = now + LEASE
+        if is_requested:
+            self._requested.add(record)
         self._check_at = min(self._check_at, now + LEASE)
 
     def is_leased(self, record: Record) -> bool:
         """Return whether a caller has recently requested this exact version."""
         return record in self._leases
+
+    def is_requested(self, record: Record) -> bool:
+        """Return whether a version is leased for a program, which may be about to open its file."""
+        return record in self._requested
+
+    def awaits_neighbour(self, record: Record) -> bool:
+        """Return whether a version was just fetched, and more predecessors of its artifact are coming."""
+        expected = self._inventory.as_predecessors
+        return record in self._leases and any(coming.key == record.key for coming in expected)
 
     def stays(self, entry: bytes) -> Record | None:
         """Return the exact version that an entry names, if it is held and not about to be dropped."""
@@ -431,6 +443,7 @@ class Versions:
     def _end_leases(self, now: float) -> None:
         for record in [record for record, until in self._leases.items() if until <= now]:
             del self._leases[record]
+            self._requested.discard(record)
             self._unsettled[record.key] = None
         self._check_at = next(iter(self._leases.values()), NEVER)
 
