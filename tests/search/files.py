@@ -37,10 +37,12 @@ def files_in(top: Path) -> Iterator[Path]:
 
 
 def bytes_in(top: Path) -> int:
+    """Return the size of all files, without the holes of sparse ones."""
     total = 0
     for path in files_in(top):
         with suppress(FileNotFoundError):
-            total += path.lstat().st_size
+            found = path.lstat()
+            total += min(found.st_size, max(found.st_blocks, 1) * 512)
     return total
 
 
