@@ -178,7 +178,8 @@ def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str
         for record in engine.store.awaiting_repair()
         if is_database(record) and not is_elsewhere(record)
     )
-    return sorted(str(path) for path in paths if path.is_file())
+    replaced = engine.store.changed_replicas.last_copies()
+    return sorted(str(path) for path in (*paths, *replaced) if path.is_file())
 
 
 def written_replicas(engine: Engine) -> list[Problem]:

@@ -145,6 +145,12 @@ class Machine:
         assert self.peer is not None
         return labels_in(*(Path(one.path) for one in self.peer.artifacts() if one.path))
 
+    def reported_last_copies(self) -> list[Path]:
+        """Return the changed databases in damaged/ that `status` asks the user to rescue."""
+        problems = self.peer.status()["problems"] if self.peer else ()
+        said = " ".join(found["text"] for found in problems if found["code"] == "replica_written")
+        return [path for path in self.data.glob("damaged/*") if str(path) in said]
+
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Run the peer until `stop` is called."""
         for kind in KINDS:

@@ -159,6 +159,7 @@ class Oracle:
         owed = {label for label, item in self._history.items.items() if self._history.is_owed(item)}
         for machine in self.living:
             owed -= labels_in(machine.work, machine.data / "replicas") | machine.listed_labels()
+            owed -= labels_in(*machine.reported_last_copies())
         stored = owed and owed & labels_in_bucket(self._bucket)
         self._history.reached["only the bucket has it"] += bool(stored)
         for label in sorted(owed - stored):

@@ -326,6 +326,9 @@ class Steps:
     @_command
     async def gc(self, machine: Machine, keys: Data, peer: Peer) -> None:
         machine.has_run_gc = True
+        for path in machine.reported_last_copies() if keys.get("force") else ():
+            for label in labels_in(path) - labels_in(machine.data / "replicas"):
+                self._history.items[label].vouchers.clear()  # The user was warned.
         await peer.gc(force=keys.get("force", False))
 
     @_command

@@ -79,6 +79,28 @@ async def test_drain_fails_for_a_predecessor_that_was_written_to(start: Start, a
     assert warnings(b) == ["deleted_games_set_aside"] and not (await b.peer.drain()).complete
 
 
+@on(**PAIR, c=PAIR["b"])
+async def test_changed_last_copy_is_reported_while_an_older_version_has_its_path(start: Start, a, b, c):
+    await roll(a)
+    await c.stop(cleanly=True)
+    await a.programs.save(a.work / "games/s.db", {"games": 2})
+    await rest()
+    await a.stop(cleanly=True)
+    await b.stop(cleanly=True)
+    with closing(sqlite3.connect(b.work / "games/a/s.db")) as reader:
+        reader.execute("ALTER TABLE games ADD COLUMN seen")
+    await start(c)
+    await start(b)
+    await trio.sleep(60)
+    await b.peer.gc()
+    assert labels_in(b.data / "replicas") < a.programs.labels
+    assert labels_in(*b.reported_last_copies()) == a.programs.labels
+    assert not (await b.peer.drain()).complete
+    await start(a)
+    await trio.sleep(60)
+    assert not b.reported_last_copies() and (await b.peer.drain()).complete
+
+
 @on(**PAIR)
 async def test_deleted_rows_stay_although_they_name_no_game(start: Start, a, b) -> None:
     with closing(sqlite3.connect(a.work / "games/s.db")) as writer, writer:

@@ -3,6 +3,9 @@
 Such a file is no longer the signed version, so it cannot be a predecessor (`protocol/replicas/cleanups.py`),
 and no other node would accept it. It stays in damaged/, under the same limits: a rolling window costs one
 copy for each turn, other copies do not pile up, and new games come first. The names hold all the state.
+
+A changed database is also replaced by an older version if no node has its own any more
+(`protocol/replicas/survivors.py`). It is then the last copy of its newest games, and stays without any limit.
 """
 
 import contextlib
@@ -22,6 +25,7 @@ from ringgossip.storage.layout import Space
 # Its beginning makes `gc` spare the file, also in earlier releases.
 _NAME: Final = re.compile(r"(replicas-.+)@([0-9]+)\.([0-9]+)\.changed")
 _PREDECESSOR: Final = re.compile(r"replicas-games-.+@[1-9][0-9.]*")  # as `Layout.set_aside` names it
+_LAST_COPY: Final = re.compile(r"replicas-([0-9a-f]{16})@([0-9]+)-.+")  # `_file_id`, and the sequence
 _MAX_EXCESS: Final = 8  # copies beyond those that the deleted games would fill twice
 _HEADROOM: Final = 0.1  # of the disk, below its limits
 _WARNING_SECONDS: Final = 86400.0
@@ -54,6 +58,11 @@ def judge(changed: Record, successor: Record, kept: Collection[Kept], *, has_roo
     return Verdict.KEEP if len(kept) < _MAX_EXCESS + 2 * turns else Verdict.TOO_MANY
 
 
+def _file_id(record: Record) -> str:
+    """Return what the versions of one artifact from one data folder have in common."""
+    return record.key.hash.hex()[:8] + record.store.hex()[:8]
+
+
 class ChangedReplicas:
     """The kept files of one store. Thread-safe, but the calls for one artifact must be sequential."""
 
@@ -69,6 +78,27 @@ class ChangedReplicas:
             found = sorted(self._layout.damaged.iterdir())
             return [path for path in found if _NAME.fullmatch(path.name) or _PREDECESSOR.fullmatch(path.name)]
         return []
+
+    def last_copies(self) -> list[Path]:
+        """Return the files that an older version replaced, unless theirs or a later one has arrived since."""
+        with contextlib.suppress(OSError):
+            return list(filter(self._is_last_copy, sorted(self._layout.damaged.iterdir())))
+        return []
+
+    def _is_last_copy(self, path: Path) -> bool:
+        name = _LAST_COPY.fullmatch(path.name)
+        return name is not None and not any(
+            held.sequence >= int(name[2]) and _file_id(held) == name[1]
+            for place in self._holdings.table.all_places()
+            for held in list(place.records)
+        )
+
+    def mark_as_last_copy(self, moved: Path, changed: Record) -> None:
+        """Rename a file in damaged/ so that `last_copies` finds it. Raises `OSError`."""
+        rest = moved.name.removeprefix("replicas-")
+        marked = moved.with_name(f"replicas-{_file_id(changed)}@{changed.sequence}-{rest}")
+        if not marked.exists():
+            moved.rename(marked)
 
     def recent_loss(self) -> tuple[ArtifactKey, Verdict] | None:
         """Return the last database whose deleted games were not kept, and why."""
