@@ -79,6 +79,46 @@ async def test_drain_fails_for_a_predecessor_that_was_written_to(start: Start, a
     assert warnings(b) == ["deleted_games_set_aside"] and not (await b.peer.drain()).complete
 
 
+async def stop_and_change_replica(trainer: Machine) -> None:
+    await trainer.stop(cleanly=True)
+    with closing(sqlite3.connect(trainer.work / "games/a/s.db")) as reader:
+        reader.execute("ALTER TABLE games ADD COLUMN seen")
+
+
+@on(**PAIR)
+async def test_changed_replica_is_reported_if_its_successor_has_fewer_games(start: Start, a, b) -> None:
+    await roll(a, 4)
+    await stop_and_change_replica(b)
+    await a.programs.save(a.work / "games/s.db", {"games": 1, "delete_games": 3})
+    await rest()
+    await start(b)
+    await trio.sleep(60)
+    await b.peer.gc()
+    [changed] = b.data.glob("damaged/*")
+    assert labels_in(b.data / "replicas") < labels_in(changed, b.data / "replicas") == a.programs.labels
+    assert warnings(b) == ["deleted_games_set_aside"] and not (await b.peer.drain()).complete
+    changed.unlink()
+    assert not warnings(b) and (await b.peer.drain()).complete
+
+
+@on(**PAIR)
+async def test_changed_replica_of_an_earlier_epoch_is_reported_unless_held_intact(start: Start, a, b) -> None:
+    await roll(a, 4)
+    await stop_and_change_replica(b)
+    (a.work / "games/s.db").rename(a.work / "s.db")
+    await a.programs.save(a.work / "games/s.db", {"games": 6})
+    await rest()
+    await start(b)
+    await trio.sleep(60)
+    assert labels_in(b.data / "replicas") == a.programs.labels and not warnings(b)
+    await a.stop()
+    await b.stop()
+    (b.data / "replicas/games/a/s.db@1").unlink()
+    await start(b)
+    await rest()
+    assert warnings(b) == ["deleted_games_set_aside"]
+
+
 @on(**PAIR, c=PAIR["b"])
 async def test_changed_last_copy_is_reported_while_an_older_version_has_its_path(start: Start, a, b, c):
     await roll(a)

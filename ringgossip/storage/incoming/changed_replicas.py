@@ -3,6 +3,7 @@
 Such a file is no longer the signed version, so it cannot be a predecessor (`protocol/replicas/cleanups.py`),
 and no other node would accept it. It stays in damaged/, under the same limits: a rolling window costs one
 copy for each turn, other copies do not pile up, and new games come first. The names hold all the state.
+No limit applies if the replacement does not continue the file, as when it has fewer games or was begun again.
 
 A changed database is also replaced by an older version if no node has its own any more
 (`protocol/replicas/survivors.py`). It is then the last copy of its newest games, and stays without any limit.
@@ -12,6 +13,7 @@ import contextlib
 import re
 from collections.abc import Collection
 from enum import Enum, auto
+from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -26,6 +28,8 @@ from ringgossip.storage.layout import Space
 _NAME: Final = re.compile(r"(replicas-.+)@([0-9]+)\.([0-9]+)\.changed")
 _PREDECESSOR: Final = re.compile(r"replicas-games-.+@[1-9][0-9.]*")  # as `Layout.set_aside` names it
 _LAST_COPY: Final = re.compile(r"replicas-([0-9a-f]{16})@([0-9]+)-.+")  # `_file_id`, and the sequence
+_WITH_ROOT: Final = re.compile(r"replicas-([0-9a-f]{16})-.+\.changed")  # see `_mark_as_predecessor`
+_MAX_NAME_CHARS: Final = 40  # At 4 bytes each, the whole name still fits into 255 bytes.
 _MAX_EXCESS: Final = 8  # copies beyond those that the deleted games would fill twice
 _HEADROOM: Final = 0.1  # of the disk, below its limits
 _WARNING_SECONDS: Final = 86400.0
@@ -58,6 +62,11 @@ def judge(changed: Record, successor: Record, kept: Collection[Kept], *, has_roo
     return Verdict.KEEP if len(kept) < _MAX_EXCESS + 2 * turns else Verdict.TOO_MANY
 
 
+def _kept_name(stem: str, changed: Record) -> str:
+    """Return a file name that `_NAME` matches."""
+    return f"{stem}@{changed.sequence}.{changed.life.deleted_games}.changed"
+
+
 def _file_id(record: Record) -> str:
     """Return what the versions of one artifact from one data folder have in common."""
     return record.key.hash.hex()[:8] + record.store.hex()[:8]
@@ -75,9 +84,18 @@ class ChangedReplicas:
     def paths(self) -> list[Path]:
         """Return the kept files, and the predecessors that a reader changed just after their replacement."""
         with contextlib.suppress(OSError):
-            found = sorted(self._layout.damaged.iterdir())
+            found = sorted(path for path in self._layout.damaged.iterdir() if not self._is_held_intact(path))
             return [path for path in found if _NAME.fullmatch(path.name) or _PREDECESSOR.fullmatch(path.name)]
         return []
+
+    def _is_held_intact(self, path: Path) -> bool:
+        """Return whether the version that this file was has arrived again, as a predecessor."""
+        name = _WITH_ROOT.fullmatch(path.name)
+        return name is not None and any(
+            held.root.hex().startswith(name[1])
+            for place in self._holdings.table.all_places()
+            for held in list(place.records)
+        )
 
     def last_copies(self) -> list[Path]:
         """Return the files that an older version replaced, unless theirs or a later one has arrived since."""
@@ -93,7 +111,20 @@ class ChangedReplicas:
             for held in list(place.records)
         )
 
-    def mark_as_last_copy(self, moved: Path, changed: Record) -> None:
+    def mark_for_reporting(self, moved: Path, changed: Record, replacement: Record) -> None:
+        """Rename a file that stays in damaged/, if its replacement may lack its games. Raises `OSError`."""
+        if replacement.sequence < changed.sequence:
+            self._mark_as_last_copy(moved, changed)
+        elif descent(changed, replacement).may_lack_data:
+            self._mark_as_predecessor(moved, changed)
+
+    def _mark_as_predecessor(self, moved: Path, changed: Record) -> None:
+        """Rename a file so that `paths` finds it, but not `_kept`: it is no reason to give up another."""
+        stem = f"replicas-{changed.root.hex()[:16]}-{moved.name.removeprefix('replicas-')[-_MAX_NAME_CHARS:]}"
+        paths = (moved.with_name(_kept_name(f"{stem}-{number}", changed)) for number in count())
+        moved.rename(next(path for path in paths if not path.exists()))
+
+    def _mark_as_last_copy(self, moved: Path, changed: Record) -> None:
         """Rename a file in damaged/ so that `last_copies` finds it. Raises `OSError`."""
         rest = moved.name.removeprefix("replicas-")
         marked = moved.with_name(f"replicas-{_file_id(changed)}@{changed.sequence}-{rest}")
@@ -114,7 +145,7 @@ class ChangedReplicas:
         has_room = self._space.allows_reserve(successor.size + headroom)
         verdict = judge(changed, successor, self._kept(stem, changed), has_room=has_room)
         if verdict is Verdict.KEEP:
-            slot.rename(slot.with_name(f"{stem}@{changed.sequence}.{changed.life.deleted_games}.changed"))
+            slot.rename(slot.with_name(_kept_name(stem, changed)))
         elif verdict is not Verdict.COVERED:
             self._last_loss = changed.key, verdict, monotonic()
 

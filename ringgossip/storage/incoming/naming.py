@@ -214,10 +214,8 @@ class ReplicaNames:
             moved = self._layout.set_aside(path, slot, in_place=True)
             if slot is not None:
                 self._changed.keep_if_needed(moved, damaged[0], record)
-            elif (
-                is_database(record) and stat.S_ISREG(found.st_mode) and record.sequence < damaged[0].sequence
-            ):
-                self._changed.mark_as_last_copy(moved, damaged[0])
+            elif is_database(record) and stat.S_ISREG(found.st_mode):
+                self._changed.mark_for_reporting(moved, damaged[0], record)
         elif partial is None or found.st_ino != self._identical_inode(record, partial):
             moved = self._layout.set_aside(path, in_place=True)
             self._on_problem(f"{path} was unknown to the index: moved to {moved}")
