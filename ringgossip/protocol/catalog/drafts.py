@@ -173,4 +173,6 @@ def is_clearly_later(rival: Record, ours: Record, wall: float) -> bool:
     """Return whether the clocks say that `rival` is the later of two versions that no stamp relates."""
     if not ours.life.published_at or is_leftover(rival.life, ours):
         return False
-    return ours.life.published_at + _CLOCK_DOUBT < rival.life.published_at <= 1000 * wall + _CLOCK_DOUBT
+    # A pin publishes an expired file again, which is no new save.
+    theirs = rival.life.saved_at if rival.life.pinned and rival.life.since else rival.life.published_at
+    return ours.life.published_at + _CLOCK_DOUBT < theirs <= 1000 * wall + _CLOCK_DOUBT
