@@ -276,3 +276,33 @@ def test_version_is_obtainable_when_no_node_holds_its_amendment(reader: str) -> 
     """)
     [answer] = ending.answers(reader, "wait")
     assert answer.record.size == 4096
+
+
+def test_pin_of_an_expired_checkpoint_displaces_no_later_save_of_its_name() -> None:
+    rules = "retention: [{kind: models, match: step-*, newest: 2, authors: all}], share: [{kind: models}]"
+    ending = play(f"""
+        peers: [{{name: a, {rules}}}, {{name: b, {rules}}}]
+        safety: 130
+        workload:
+          - save: {{by: a, name: step-1, at: 27}}
+          - save: {{by: b, name: step-1, at: 38}}
+          - save: {{by: a, name: step-2, at: 86}}
+          - save: {{by: b, name: step-3, at: 89}}
+          - pin: {{by: a, name: step-1, origin: a, at: 113}}
+    """)
+    assert ending.node("a").core.query.latest("models", "step-1").origin == "b"
+
+
+def test_uploader_gives_up_a_surplus_copy_with_its_history() -> None:
+    ending = play("""
+        peers:
+          - {name: a, retention: [{kind: models, versions: 2}]}
+          - {name: b, want: [], bucket: {url: 'file:///bucket'}}
+          - {name: c}
+        copies: 1
+        safety: 100
+        workload:
+          - publish: {by: a, name: best.pth, at: 22}
+          - publish: {by: a, name: best.pth, at: 24}
+    """)
+    assert (ending.held("b"), ending.held("c")) == ([], ["a/best.pth@1", "a/best.pth@2"])

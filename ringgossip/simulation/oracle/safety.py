@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
+from ringgossip.content.pointers import target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.simulation.oracle.ledger import Cause, Ledger, Machine, Version, is_safe, matching
@@ -192,7 +193,11 @@ class Oracle:
             or self.collecting.get(here.name)
         )
         newer = {ledger.version_of[one] for one in rest if one.sequence >= record.sequence}
-        if len(newer) < min(one.versions[0] for one in later) and not may_go:
+        is_elsewhere = any(
+            copy.root == record.root for _, copy in self._elsewhere(here.name, _PLEDGE_SECONDS)
+        )
+        is_surplus_backup = is_elsewhere and record.kind not in here.takes
+        if len(newer) < min(one.versions[0] for one in later) and not (may_go or is_surplus_backup):
             raise Violation("space_returns", "a version that `versions` keeps was removed", what)
         is_undoable = all(one.records[-1].life.undoable for one in successors)
         is_previous = len({one.root for one in rest}) == 1 and rest[0].sequence > record.sequence
@@ -260,7 +265,8 @@ class Oracle:
             return ledger.covers(others, record)
         versions = [ledger.version_of[one] for one in later if not one.withdrawn]
         is_history = record.origin != here.name and any(one in later and one != record for one in here.held)
-        if is_history and len(later) <= min(one.versions[0] for one in versions):
+        is_pointer = any(map(target_of, later))  # Its history only names data, and so fails no drain.
+        if is_history and not is_pointer and len(later) <= min(one.versions[0] for one in versions):
             return any(one.root == record.root for one in others)
         # A rollback supersedes it too, although others have that content only as an older version.
         return any(ledger.covers(others, one) for one in later)
