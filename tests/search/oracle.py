@@ -265,11 +265,15 @@ class Oracle:
     def _repeated_games(self, machine: Machine) -> Iterator[Finding]:
         """Check that a trainer which reads every delivered file gets no game twice."""
         seen: set[str] = set()
+        problems = machine.peer.status()["problems"]
+        remedies = [problem["remedy"] for problem in problems if problem["code"] == "games_continued"]
         for path in files_in(machine.inbox / "games"):
             if path.suffix == ".deleted":
                 yield Finding("deleted games are delivered", machine.name, path.name)
             if machine.unindexed_bytes and not machine.peer.artifacts("games", origin=path.parent.name):
                 continue  # It was delivered before the index was lost, so `status` cannot compare it.
+            if any(f"--node {path.parent.name}`" in remedy for remedy in remedies):
+                continue  # One warning stands for all files of a gone node.
             found = labels_in(path)
             for label in sorted(found & seen)[:1]:
                 yield Finding("games delivered twice", machine.name, label.split(":")[1], label)
