@@ -306,3 +306,20 @@ def test_uploader_gives_up_a_surplus_copy_with_its_history() -> None:
           - publish: {by: a, name: best.pth, at: 24}
     """)
     assert (ending.held("b"), ending.held("c")) == ([], ["a/best.pth@1", "a/best.pth@2"])
+
+
+def test_offload_is_refused_until_a_removed_lifetime_is_signed_away() -> None:
+    ending = play("""
+        peers:
+          - {name: a, retention: [{kind: models, seconds: 3600}], share: [{kind: models}]}
+          - {name: b}
+          - {name: c}
+        workload:
+          - save: {by: a, name: best.pth, size: 4 KiB, at: 13}
+          - change: {peers: a, retention: [], at: 16}
+          - offload: {by: a, name: best.pth, at: 16.03}
+          - offload: {by: a, name: best.pth, at: 20}
+    """)
+    refusal, holders = ending.answers("a", "offload")
+    assert "will expire" in str(refusal)
+    assert holders == ["b", "c"]

@@ -111,8 +111,10 @@ class RetentionRules:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""
         if life.is_exempt and not life.series:
             return False
-        life = self._terms(key, life)
-        return not life.pinned and bool(self._counting(key.kind, key.name) or life.newest or life.lifetime)
+        terms = self._terms(key, life)
+        # A removed rule's lifetime holds on other nodes until we have signed the amendment.
+        by_age = terms.lifetime or life.lifetime
+        return not terms.pinned and bool(self._counting(key.kind, key.name) or terms.newest or by_age)
 
     def applied(self, draft: Draft) -> Draft:
         """Return a new version with our rules applied; terms that the publisher gave take precedence."""
