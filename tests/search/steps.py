@@ -94,7 +94,7 @@ class Steps:
 
     def _note_names(self, machine: Machine) -> None:
         for path in filter(machine.is_own, machine.work.glob("*/*")):
-            if path.name.endswith(JOURNALS):
+            if path.name.endswith(JOURNALS) or path.name.startswith(".ringgossip-backup."):
                 continue
             for label in labels_in(path):
                 self._history.items[label].names.add((machine.name, path.name))
