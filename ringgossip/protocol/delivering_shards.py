@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from ringgossip._base.backoff import Backoff
-from ringgossip.content.order import is_older, precedence
+from ringgossip.content.order import is_mirrored, is_older, precedence
 from ringgossip.content.record import Record
 from ringgossip.content.shards import Save, index_of, save_of, shard_names, shards_of
 from ringgossip.protocol.catalog.choice import Slot
@@ -50,6 +50,7 @@ class Shards:
         self._changing: dict[Slot, _Change] = {}  # by index: the state on which a decision was based
         self._outliving: dict[Slot, dict[Slot, None]] = {}  # by index: ended shards that are still needed
         self._searches: dict[Slot, _Search] = {}  # by index
+        self._early: dict[Slot, dict[Slot, None]] = {}  # by index: shards that wait for its first record
 
     def has_index(self, slot: Slot) -> bool:
         """Return whether a slot belongs to a model whose index names its save."""
@@ -66,6 +67,9 @@ class Shards:
         if index is None:
             return record, Swap()
         change = self._advance(index, now)
+        if self._is_unheard_of(index) and is_mirrored(record) and self._would_replace(slot, record):
+            self._early.setdefault(index, {})[slot] = None
+            return None, Swap()
         if slot in change.due:
             return change.wanted[slot], Swap(
                 change.due, index.path if self._versions.is_delivered(index) else ""
@@ -76,6 +80,13 @@ class Shards:
             return change.wanted[slot], Swap()
         is_harmless = slot not in change.newest or self._folder.has(slot, record.root.hex())
         return record if is_harmless else None, Swap()
+
+    def _is_unheard_of(self, index: Slot) -> bool:
+        """Return whether the catalog lacks a delivered index, as just after the loss of the data folder."""
+        return self._versions.is_delivered(index) and not self._query.named(index.kind, index.name)
+
+    def _would_replace(self, slot: Slot, record: Record) -> bool:
+        return self._versions.is_delivered(slot) and self._versions.lacks(slot, record)
 
     def outlives_its_name(self, slot: Slot, now: float) -> bool:
         """Return whether an ended shard stays, because a save with another number of them is on its way."""
@@ -96,11 +107,14 @@ class Shards:
 
     def check_all(self, now: float) -> None:
         """Like `checked`, for the changes that wait for the record of a name that is not delivered here."""
-        for index in list(self._changing):
+        for index in [*self._changing, *self._early]:
             self._advance(index, now)
 
     def _advance(self, index: Slot, now: float) -> _Change:
         """Return a model's state, and mark its slots if that has changed."""
+        if index in self._early and not self._is_unheard_of(index):
+            for slot in self._early.pop(index):
+                self._folder.mark(slot)
         change = self._change(index, now)
         before = self._changing.pop(index, _UNBOUND)
         if change.due or change.is_behind:
