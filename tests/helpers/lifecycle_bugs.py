@@ -167,7 +167,7 @@ BUGS = {
         returns(False),
     ),
     "cutoff_is_stored_only_with_its_checkpoint": Bug(
-        104,
+        118,
         "latest_counts: the bucket brought back what had ended",
         Gaps,
         "lacking",
