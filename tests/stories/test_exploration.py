@@ -323,3 +323,19 @@ def test_offload_is_refused_until_a_removed_lifetime_is_signed_away() -> None:
     refusal, holders = ending.answers("a", "offload")
     assert "will expire" in str(refusal)
     assert holders == ["b", "c"]
+
+
+def test_pointer_follows_the_author_whose_checkpoint_replaced_its_target() -> None:
+    rules = "share: [{kind: files, match: latest, after: step-*}, {kind: models}]"
+    play(f"""
+        peers:
+          - {{name: a, {rules}}}
+          - {{name: b, {rules}}}
+          - {{name: c, deliver: [{{kind: files}}, {{kind: models}}]}}
+        workload:
+          - save: {{by: b, name: step-4, at: 10}}
+          - save: {{by: b, kind: files, name: latest, size: 100, at: 12}}
+          - save: {{by: a, name: step-4, at: 20}}
+          - save: {{by: a, kind: files, name: latest, size: 100, at: 22}}
+          - take: {{by: c, kind: files, name: latest, at: 30}}
+    """)

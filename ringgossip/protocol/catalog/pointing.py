@@ -10,6 +10,7 @@ from typing import Protocol
 from ringgossip.content.order import Stamped, is_older, latest, precedence
 from ringgossip.content.pointers import Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Choice, Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -70,13 +71,11 @@ class Pointing:
         target = target_of(chosen)
         if target is None or is_there(target):
             return chosen
-        # The pointer is ahead of its target, so fall back to an earlier version of it.
-        held = (version for newest in self._choice.rivals(slot) for version in self._held(newest))
-        older = first_usable((version for version in held if is_older(version, chosen)), delivered, is_there)
-        if older is None:
+        stand_in = first_usable(self._stand_ins(slot, chosen), delivered, is_there)
+        if stand_in is None:
             return Otherwise.LEAVE
-        is_taken = once and delivered is not None and taken_mark(older) in delivered.taken
-        return Otherwise.LEAVE if is_taken else older
+        is_taken = once and delivered is not None and taken_mark(stand_in) in delivered.taken
+        return Otherwise.LEAVE if is_taken else stand_in
 
     def slots(self, folder: Folder, target: Target) -> set[Slot]:
         """Return the slots in a folder that some author's artifact of the target's name has."""
@@ -90,6 +89,13 @@ class Pointing:
             any(folder.has(slot, target.root) for slot in self.slots(folder, target))
             for folder in ([here] if here in getting else getting)
         )
+
+    def _stand_ins(self, slot: Slot, pointer: Record) -> list[Record]:
+        """Return the versions that may take the place of a pointer whose target is missing."""
+        held = [version for newest in self._choice.rivals(slot) for version in self._held(newest)]
+        if KINDS[slot.kind].live:
+            return held  # Its first author keeps the path, but a later one may have replaced the target.
+        return [version for version in held if is_older(version, pointer)]
 
     def _held(self, newest: Record) -> list[Record]:
         since = self._history.ended_at(newest)
