@@ -339,3 +339,19 @@ def test_pointer_follows_the_author_whose_checkpoint_replaced_its_target() -> No
           - save: {{by: a, kind: files, name: latest, size: 100, at: 22}}
           - take: {{by: c, kind: files, name: latest, at: 30}}
     """)
+
+
+def test_save_during_a_drain_stands_in_for_the_model_that_it_replaces() -> None:
+    ending = play("""
+        peers: [{name: a, retention: [{kind: models, versions: 2}]}, {name: b}, {name: c}]
+        network: {latency: 0.002}
+        safety: 90
+        workload:
+          - publish: {by: a, name: best.pth, size: 4 KiB, at: 9}
+          - offload: {by: a, name: best.pth, at: 10}
+          - publish: {by: a, name: best.pth, size: 4 KiB, at: 14}
+          - terminate: {peers: b, at: 43}
+          - publish: {by: a, name: best.pth, size: 4 KiB, at: 67}
+          - drain: {peers: c, seconds: 15, at: 67}
+    """)
+    assert ending.held("a") == ["a/best.pth@2", "a/best.pth@4"]  # the offloaded version, and the newest

@@ -253,18 +253,19 @@ class Oracle:
         ]
         self._released.setdefault(name, ledger.now)
         for record in (one for one in here.held if one in held or one.origin == name):
-            if not ledger.may_be_ended(record) and not self._survives(record, here, others):
+            if not ledger.may_be_ended(record) and not self._survives(record, name, held, others):
                 guarantee = "epochs_kept" if self._is_earlier_database(record) else "reports_true"
                 raise Violation(
                     guarantee, "a drain succeeded with the only copy", f"{name} has {label(record)}"
                 )
 
-    def _survives(self, record: Record, here: Machine, others: list[Record]) -> bool:
+    def _survives(self, record: Record, name: str, held: Iterable[Record], others: list[Record]) -> bool:
+        """`held` is from the drain's start: a save during the drain counts like one just after it."""
         ledger, later = self.ledger, self.ledger.since(record)
         if KINDS[record.kind].live or record in ledger.offloaded:
             return ledger.covers(others, record)
         versions = [ledger.version_of[one] for one in later if not one.withdrawn]
-        is_history = record.origin != here.name and any(one in later and one != record for one in here.held)
+        is_history = record.origin != name and any(one in later and one != record for one in held)
         is_pointer = any(map(target_of, later))  # Its history only names data, and so fails no drain.
         if is_history and not is_pointer and len(later) <= min(one.versions[0] for one in versions):
             return any(one.root == record.root for one in others)
