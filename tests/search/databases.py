@@ -48,6 +48,8 @@ class Recorders:
             for statement in _SPILL:
                 database.execute(statement)
             database.kill()
+            if not before:  # Switching a new file to WAL mode has committed a database without tables.
+                self._history.states.add(content(path))
             return
         database.execute("COMMIT")
         if "then" in keys:

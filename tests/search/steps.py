@@ -1,5 +1,6 @@
 """The steps of a story. Each public method of `Steps` is a word that a story can use."""
 
+import logging
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -27,6 +28,7 @@ from tests.search.reserves import RELEASE_SECONDS, is_short, releasable
 from tests.search.virtual_time import next_tick, real_sleep, touch
 
 _TIMEOUT = 20.0
+_UNPUBLISHED = "the drain ended before"
 _ABSENCE_NOTICED = 90  # seconds until a peer has declared a node dead, and counts its absence
 _TIDY_POLLS = 10  # A store tidies up in a thread, which needs real time.
 Step = Callable[["Steps", Machine, Data], Awaitable[None]]
@@ -76,6 +78,22 @@ def _operation(step: Step) -> Step:
 
 def _path(machine: Machine, keys: Data) -> Path:
     return machine.work / keys["kind"] / keys["name"]
+
+
+@contextmanager
+def _logged() -> Iterator[list[str]]:
+    """Collect what all peers log meanwhile."""
+    lines: list[str] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        lines.append(record.getMessage())
+        return True
+
+    log.addFilter(collect)
+    try:
+        yield lines
+    finally:
+        log.removeFilter(collect)
 
 
 class Steps:
@@ -467,10 +485,12 @@ class Steps:
         others = (other for other in self._machines.values() if other is not machine)
         elsewhere = labels_in(*self._others(machine), *(other.work for other in others))
         last_copies = before - elsewhere - labels_in(machine.work)
-        await peer.hand_over(lambda text, level: said.append(text))
+        with _logged() as lines:
+            await peer.hand_over(lambda text, level: said.append(text))
+        said += [line for line in lines if line.startswith(f"{_UNPUBLISHED} {machine.work}/")]
         log.info("%s handed over: %s", machine.name, said)
         codes = {one["code"] for one in peer.status()["problems"]}
-        if "not_published" in codes or any(text.startswith("leaving") for text in said):
+        if "not_published" in codes or any(text.startswith(("leaving", _UNPUBLISHED)) for text in said):
             return False
         self._reached["stop vouched for a last copy of another's"] += bool(last_copies)
         self._history.vouch("stop", machine.name, before & self._covered(machine))
