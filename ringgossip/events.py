@@ -69,6 +69,15 @@ class PeerLeft(Event):
 
 
 @frozen
+class PeerTooOld(Event):
+    """A member is refused until it is upgraded. `host` is empty unless it joined with a token."""
+
+    name: str
+    host: str
+    software: str
+
+
+@frozen
 class NameTakenOver(Event):
     """A certificate of a higher generation now owns this name."""
 

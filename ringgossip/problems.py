@@ -27,6 +27,7 @@ CODES: Final = {
     "gossip_key_refused": FATAL,
     "disk_failed": FATAL,
     "disk_error": ERROR,
+    "peer_too_old": ERROR,
     "bad_chunks": ERROR,
     "holders_unreachable": ERROR,
     "downloads_blocked": ERROR,

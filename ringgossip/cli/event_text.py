@@ -3,6 +3,7 @@
 from ringgossip import events
 from ringgossip._base.text import bytes_text, count_text, names_text, printable, seconds_text, utc_text
 from ringgossip.events import Event
+from ringgossip.protocol.membership.releases import too_old
 
 
 def sentence(event: Event) -> str:
@@ -44,6 +45,7 @@ _INFO_EVENTS = (
 _LOGGED_EVENTS = (
     *_INFO_EVENTS,
     events.PeerLost,
+    events.PeerTooOld,
     events.NameTakenOver,
     events.ClonedIdentity,
     events.StrangerRefused,
@@ -116,6 +118,8 @@ def _sentence(event: Event) -> str:
             return f"{event.name} joined{_at(event.address)}"
         case events.PeerRestarted():
             return f"{event.name} has restarted{_at(event.address)}"
+        case events.PeerTooOld():
+            return too_old(event.name, event.host, event.software).message
         case events.ClonedIdentity():
             return f"another machine runs with this node's key{_at(event.address)}: each needs one of its own"
         case events.StrangerRefused():

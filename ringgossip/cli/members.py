@@ -9,6 +9,7 @@ import click
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 from ringgossip.errors import UsageError
+from ringgossip.protocol.membership.releases import is_too_old
 
 
 @click.command("members")
@@ -52,8 +53,15 @@ def node_named(word: str, members: Sequence[Mapping[str, Any]]) -> str:
     return names[0] if names else word
 
 
+def is_refused(member: Mapping[str, Any]) -> bool:
+    """Return whether a member is listed as left because its release is too old."""
+    return member["state"] == "left" and is_too_old(member.get("software", ""))
+
+
 def _state(member: dict[str, Any]) -> str:
     """Return the member's state, plus the routes to it whose circuit breaker is open."""
+    if is_refused(member):
+        return "refused"
     closed = [route for route, state in member["breakers"].items() if state == "open"]
     is_leaving = member["state"] == "alive" and "leaving" in member.get("abilities", ())  # after a drain
     state = "alive, leaving" if is_leaving else str(member["state"])

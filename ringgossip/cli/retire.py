@@ -14,7 +14,7 @@ import click
 from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
 from ringgossip.cli.kept_games import KeptGames
-from ringgossip.cli.members import node_named
+from ringgossip.cli.members import is_refused, node_named
 from ringgossip.cli.options import data_option, duration, json_option, local_client, read_input
 from ringgossip.cli.output import emit, note
 from ringgossip.config.environment import local_data
@@ -103,7 +103,8 @@ def _node_of_host(word: str, data: Path | None, *, may_be_alive: bool) -> str:
     if node == word:
         return word
     # A rebuilt machine has the host name of its earlier node, which may have left the member list.
-    if not may_be_alive and any(member["name"] == node and member["state"] == "alive" for member in members):
+    running = {member["name"] for member in members if member["state"] == "alive" or is_refused(member)}
+    if not may_be_alive and node in running:
         raise UsageError(f"{word} is the host of {node}, which is alive: to retire that node, give its name")
     note(f"{word} is the host of {node}.")
     return node

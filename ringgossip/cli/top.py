@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, names_text, printable, rate_text
-from ringgossip.cli.members import name_and_host, role_column
+from ringgossip.cli.members import is_refused, name_and_host, role_column
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import cut, emit, table
 from ringgossip.cli.transfers import time_left
@@ -190,7 +190,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
         [
             (
                 name_and_host(node),
-                node["state"],
+                "refused" if is_refused(node) else node["state"],
                 *(node[name] for name in labels),
                 _lacks(node),
                 time_left(node["seconds_left"]),

@@ -18,7 +18,7 @@ from ringgossip._base.locations import AUTHORITY
 from ringgossip._base.text import bytes_text, count_text
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
-from ringgossip.events import Event, PeerJoined, PeerRecovered, PeerRestarted
+from ringgossip.events import Event, PeerJoined, PeerRecovered, PeerRestarted, PeerTooOld
 from ringgossip.filters import fits
 from ringgossip.identity.files import write_atomic
 from ringgossip.node.engine import Engine
@@ -47,12 +47,13 @@ class GoneNodes:
         engine.events.subscribe(self._hear)
 
     def _hear(self, event: Event) -> None:
-        if isinstance(event, PeerJoined | PeerRecovered | PeerRestarted):
+        if isinstance(event, PeerJoined | PeerRecovered | PeerRestarted | PeerTooOld):
             self._absences.seen(event.name, trio.current_time())
 
     def observe(self) -> None:
         """Update the absences and `problems`. This passes over the catalog."""
         living = {member.name for member in self._query.members() if member.is_live}
+        living.update(member.name for member in self._query.refused())  # They wait for their upgrade.
         self._absences.observe(self._query.listed(), {*living, self._engine.core.name}, trio.current_time())
         self.problems = list(self._rules_without_effect())
         held = list(self._retirable(0.0))

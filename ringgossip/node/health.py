@@ -50,6 +50,7 @@ class Facts:
     deferred: tuple[str, float] | None  # (why a snapshot is deferred, since when)
     checking: int = 0  # copies in a moved or restored data folder that await verification
     seeds_from_bucket: bool = False  # no `seeds:` are configured, but a bucket is
+    refuses_members: bool = False  # `peer_too_old` then says why this node may be alone
 
 
 def problems_in(facts: Facts) -> Iterator[Problem]:
@@ -63,7 +64,11 @@ def problems_in(facts: Facts) -> Iterator[Problem]:
             "copy gossip.keys from a healthy node's credentials to this node's, and restart this peer; or "
             "correct `seeds:`, if another cluster answers there",
         )
-    elif facts.members_alive <= 1 and facts.now - facts.started > min(window, 30.0):
+    elif (
+        facts.members_alive <= 1
+        and not facts.refuses_members
+        and facts.now - facts.started > min(window, 30.0)
+    ):
         yield from _alone(facts)
     if facts.storage is not None and facts.now - facts.storage[1] <= window:
         text, remedy = f"the disk: {facts.storage[0]}", "the peer resumes once the disk works"
@@ -203,6 +208,7 @@ class Watch:
             members_lost=tuple(member.name for member in members if member.state is MemberState.DEAD),
             seeds=query.seeds(),
             seeds_from_bucket=engine.config.bucket is not None and not engine.config.seeds,
+            refuses_members=bool(query.refused()),
             missing=missing,
             moving=self._moving(),
             last_completed=max(tally.last_completed or self._complete_at, self._complete_at),

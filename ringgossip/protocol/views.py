@@ -88,7 +88,7 @@ class Views:
             tuple(sorted(holders)),
             self._catalog.unlisted(record).value,
             newer_by=self._catalog.newer_author(record),
-            lost=current is None,
+            lost=self._placement.is_lost(record.key),
             fallback=current.sequence if current is not None and current.sequence < record.sequence else 0,
         )
         if shown is None or shown.record.sequence <= self._placement.held_sequence(record.key):

@@ -1,4 +1,4 @@
-"""Peers of each released version and ours in one cluster, as in the middle of an upgrade."""
+"""Upgrades with real releases: node by node from the last one, and all at once from the older ones."""
 
 import os
 import sqlite3
@@ -7,11 +7,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from checkpoints import checkpoint
-from cluster import Cluster, everywhere
+from cluster import Cluster, Node, each, everywhere, probe_rounds
 from games import large_games
-from releases import each_release, python_of
-from waiting import TIMEOUT
+from releases import NEWEST, each_release, python_of
+from waiting import TIMEOUT, until
+
+from ringgossip.client import Artifact
 
 # A peer program that registers an extra kind.
 WITH_REPLAYS = """
@@ -36,12 +37,11 @@ def bodies(database: Path) -> list[bytes]:
         return [body for (body,) in games.execute("SELECT body FROM games")]
 
 
-@each_release
 @pytest.mark.slow
 def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
-    cluster: Cluster, tmp_path: Path, version: str
+    cluster: Cluster, tmp_path: Path
 ) -> None:
-    released = python_of(version)
+    released = python_of(NEWEST)
     old, new, other = (cluster.node(name) for name in ("old", "new", "other"))
     old.start(python=released)
     program = tmp_path / "with_replays.py"
@@ -49,7 +49,7 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     new.start(program=(str(program),))
     other.start(python=released)
     cluster.meet(old, new, other)
-    assert version_at(released) == version
+    assert version_at(released) == NEWEST
     # A fresh peer's first publish waits for one catalog comparison.
     (tmp_path / "first.pth").write_bytes(os.urandom(1000))
     assert new.client.publish("models", tmp_path / "first.pth", copies=2, timeout=TIMEOUT).copies == 2
@@ -76,60 +76,87 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     for node in (old, new):
         alone = {short["artifact"] for short in node.client.drain(TIMEOUT).below if not short["copies"]}
     assert alone == {"replays/new/old.pth"}
-    # The two others are leaving. Only a release that knows no leaving nodes relies on them.
-    assert other.client.drain(TIMEOUT).complete == (version < "0.5.0")
+    assert not other.client.drain(TIMEOUT).complete  # The two others are leaving.
     assert other.counter("protocol_errors") == 0
 
 
-def test_0_1_peers_are_sent_no_folders_and_keep_working(cluster: Cluster, tmp_path: Path) -> None:
-    released = python_of("0.1.0")
-    old, new, other = (cluster.node(name) for name in ("old", "new", "other"))
-    old.start(python=released)
-    new.start()
-    other.start()
-    cluster.meet(old, new, other)
-    folder = checkpoint(tmp_path / "checkpoint-1")
-    receipt = new.client.publish("models", folder, copies=1, timeout=60)
-    assert receipt.holders == ("other",)
-    assert new.client.explain(receipt.artifact.text, "old")["code"] == "unknown_folders"
-    # Plain files still replicate in both directions, also after a catalog comparison.
-    for node in (old, new):
-        (tmp_path / f"{node.name}.pth").write_bytes(os.urandom(2**20))
-        everywhere((old, new, other), node.client.publish("models", tmp_path / f"{node.name}.pth").artifact)
-    old.stop()
-    old.start(python=released)
-    cluster.meet(old, new, other)
-    assert sorted(old.catalog()) == ["models/new/new.pth", "models/old/old.pth"]
-    assert [node.counter("protocol_errors") for node in (old, new, other)] == [0, 0, 0]
-    assert (other.client.artifacts("models", name="checkpoint-1/")[0]).complete
+def publish_model(node: Node) -> Artifact:
+    (path := node.folder / f"{node.name}.pth").write_bytes(os.urandom(100_000))
+    return node.client.publish("models", path, timeout=TIMEOUT).artifact
 
 
-def test_folders_replicate_with_0_2_and_survive_an_upgrade(cluster: Cluster, tmp_path: Path) -> None:
-    old, new = cluster.node("old").start(python=python_of("0.2.0")), cluster.node("new").start()
-    cluster.meet(old, new)
-    for node in (old, new):
-        folder = checkpoint(tmp_path / f"checkpoint-{node.name}")
-        everywhere((old, new), node.client.publish("models", folder).artifact)
-    assert [node.counter("protocol_errors") for node in (old, new)] == [0, 0]
+def refusals(node: Node) -> list[str]:
+    return [found["text"] for found in node.client.status()["problems"] if found["code"] == "peer_too_old"]
+
+
+@pytest.mark.slow
+def test_0_5_peer_beside_a_0_6_member_is_refused_and_joins_once_upgraded(cluster: Cluster) -> None:
+    between = cluster.node("between").start(python=python_of("0.6.0"))
+    old = cluster.node("old").start(python=python_of("0.5.0"))
+    cluster.meet(between, old)
+    new = cluster.node("new").start()
+    cluster.meet(between, new)
+    [line] = new.logs("is refused")
+    assert all(words in line for words in ("old", "0.5.0", "upgrade"))
+    assert [text in line for text in refusals(new)] == [True]
+
+    # Files still travel through the member that accepts both, but the old peer's copy is not counted.
+    ours, theirs = publish_model(new), publish_model(old)
+    for artifact in (ours, theirs):
+        everywhere((old, between, new), artifact)
+    probe_rounds([new], 15)
+    assert set(new.catalog()[ours.text].holders) == {"new", "between"}
+    assert new.logs("is refused") == [line] and not new.events("PeerJoined", name="old")
+    assert not between.events("PeerLost")
+
     old.stop()
     old.start()
-    cluster.meet(old, new)
-    assert [artifact.complete for artifact in old.catalog().values()] == [True, True]
-    assert old.counter("chunk_bytes_received") == 0
+    cluster.meet(old, between, new)
+    until(lambda: "old" in new.catalog()[ours.text].holders, "the upgraded peer's copy to count")
+    assert not refusals(new) and old.counter("chunk_bytes_received") == 0
+    assert [node.counter("protocol_errors") for node in (old, between, new)] == [0, 0, 0]
 
 
-def test_0_3_holder_keeps_both_batches_that_are_offloaded_under_one_name(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    released = python_of("0.3.0")
-    worker, old = cluster.node("worker").start(), cluster.node("old").start(python=released)
-    cluster.meet(worker, old)
-    path, batches = tmp_path / "selfplay.db", []
-    for count in (10, 11):
-        batches.append(bodies(large_games(path, count)))
-        assert worker.client.offload("games", path, copies=1, timeout=TIMEOUT)["holders"] == ["old"]
+@pytest.mark.slow
+def test_0_5_seed_is_refused_and_its_data_stays_until_it_is_upgraded(cluster: Cluster) -> None:
+    old, new = cluster.node("old"), cluster.node("new")
+    cluster.meet(*(node.start(python=python_of("0.5.0")) for node in (old, new)))
+    everywhere((old, new), publish_model(old))
+    large_games(old.folder / "games.db", 3)
+    everywhere((old, new), old.client.publish("games", old.folder / "games.db").artifact)
+    new.stop()
+    later = publish_model(old)
+    new.start()
+    until(lambda: refusals(new), "the refusal")
+    probe_rounds([old], 5)
+    assert [found["code"] for found in new.client.status()["problems"]] == ["peer_too_old"]
+    assert not new.holds(later) and not new.client.gone_nodes()
+    assert len(new.logs("old")) == 1
+
     old.stop()
-    old.start(python=released)
-    assert old.client.status()["kept"]["count"] == 1
-    replicas = old.data / "replicas/games/worker"
-    assert [bodies(replicas / name) for name in ("selfplay.db@1", "selfplay.db")] == batches
+    old.start()
+    everywhere((new,), later)
+    assert not refusals(new)
+
+
+@each_release
+@pytest.mark.slow
+def test_cluster_upgrades_by_stopping_and_starting_all_its_peers(
+    cluster: Cluster, tmp_path: Path, version: str
+) -> None:
+    nodes = [cluster.node(name).start(python=python_of(version)) for name in ("one", "two")]
+    cluster.meet(*nodes)
+    for node in nodes:
+        everywhere(nodes, publish_model(node))
+    games = bodies(large_games(tmp_path / "games.db", 5))
+    everywhere(nodes, nodes[0].client.publish("games", tmp_path / "games.db").artifact)
+    for node in nodes:
+        node.stop()
+    cluster.meet(*(node.start() for node in nodes))
+
+    each(nodes, lambda node: [len(one.holders) for one in node.catalog().values()] == [2] * 3, "to count")
+    assert [node.counter("chunk_bytes_received") for node in nodes] == [0, 0]
+    assert bodies(Path(nodes[1].client.wait_for("games", "games.db").path)) == games
+    for node in nodes:
+        everywhere(nodes, publish_model(node))
+        assert not node.events("PeerTooOld")

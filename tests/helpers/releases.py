@@ -13,19 +13,15 @@ VARIABLES = {
     "0.3.0": "RINGGOSSIP_RELEASED_0_3",
     "0.4.0": "RINGGOSSIP_RELEASED_0_4",
     "0.5.0": "RINGGOSSIP_RELEASED_0_5",
+    "0.6.0": "RINGGOSSIP_RELEASED_0_6",
 }
-NEWEST = list(VARIABLES)[-1]
-# These know nothing of expiry, version history, read rights, filters, JSON Lines, sidecars or buckets.
-EARLY = ("0.1.0", "0.2.0")
+NEWEST = list(VARIABLES)[-1]  # Only its peers share a cluster with ours.
 
 # A released peer can be neither forked nor told to wait less, so only the newest release is not `slow`.
-_CASES = {
-    version: pytest.param(version, marks=[] if version == NEWEST else [pytest.mark.slow])
-    for version in VARIABLES
-}
-
-each_release = pytest.mark.parametrize("version", list(_CASES.values()))
-each_early_release = pytest.mark.parametrize("version", [_CASES[version] for version in EARLY])
+each_release = pytest.mark.parametrize(
+    "version",
+    [pytest.param(version, marks=[] if version == NEWEST else [pytest.mark.slow]) for version in VARIABLES],
+)
 
 
 def python_of(version: str) -> str:

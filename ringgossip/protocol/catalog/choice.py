@@ -176,12 +176,12 @@ class Choice:
         return is_older(record, delivered)
 
     def is_living(self, author: str, now: float) -> bool:
-        """Return whether a node is a member that has neither died nor left."""
+        """Return whether a node is a member that has neither died nor left, even if it is refused."""
         peer = self._membership.peer_named(author)
         member = None if peer is None else self._membership.member(peer)
         if member is None:
             return author == self._name or now < self._started_at + _MEETING_SECONDS
-        return member.is_live
+        return member.is_live or self._membership.is_running_refused(author)
 
     def rivals(self, slot: Slot) -> list[Record]:
         """Return the listed records of the authors that may be delivered in a slot."""

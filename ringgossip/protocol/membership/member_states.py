@@ -19,6 +19,7 @@ from ringgossip.events import (
     PeerRecovered,
     PeerRestarted,
     PeerSuspected,
+    PeerTooOld,
     StrangerRefused,
 )
 from ringgossip.identity import PeerId
@@ -64,6 +65,10 @@ _MAX_LEARNED = 512  # certificates received by gossip
 _WARNERS = 8
 _WARNING = 1.0
 _COMPLAINT_GAP = 10.0  # minimum seconds between two `PeerProtocolError` events
+
+# Seconds without a sign of a refused member until we suspect it. It is not probed, so a rented machine that
+# was given back would otherwise be named in `status` for ever.
+REFUSED_SILENCE = 3600.0
 
 LENIENT = 7 * 86_400  # tolerated clock skew in seconds; certificates are backdated by the same amount
 
@@ -113,6 +118,7 @@ class MemberStates:
         self._learned: dict[PeerId, NodeCertificate] = {}
         self._read: dict[bytes, None] = {}  # DER certificates already parsed
         self._complained_at = -NEVER
+        self.refused: dict[bytes, float] = {}  # refused members that seem to run -> time of the last sign
         self.dirty = False  # set when a member's state changes or a broadcast is queued
         self.back_at = -NEVER  # when this node last detected that it had been stalled
         self.changed_at = -NEVER  # when the member list last changed
@@ -191,6 +197,10 @@ class MemberStates:
             self._broadcaster.tell(new, accuser)
         # A muted member was already reported as down.
         out = self._consequences(old, new) if key not in self._member_table.muted else []
+        if new.state >= DEAD or not meta.is_too_old:
+            self.refused.pop(key, None)
+        else:
+            out += self.refused_is_running(new, now)
         if old is not None and old.meta is not meta and old.meta.facts != meta.facts:
             out.append(MetadataChanged(meta.peer))
         return out
@@ -262,13 +272,12 @@ class MemberStates:
         fault = fault_of(meta, certificate, self._signer, self._cluster)
         if fault is not None:
             return self.complain(origin.peer, fault, now)
-        if known is None:
-            if not self._member_table.has_room(meta.joined):
-                return [] if certificate.grant is None else [LimitHit(certificate.grant.token, TOO_MANY)]
-            has_expired = self.wall is not None and expired(certificate, self.wall)
-            if has_expired or self.ended(certificate) is not None:
-                self._member_table.mute(meta.key)
-        out = self._settle_name(meta, certificate, now)
+        if known is None and not self._member_table.has_room(meta.joined):
+            return [] if certificate.grant is None else [LimitHit(certificate.grant.token, TOO_MANY)]
+        out: Out = []
+        if known is None or known.meta.is_too_old != meta.is_too_old:
+            out += self._mute_or_unmute(meta, certificate)
+        out += self._settle_name(meta, certificate, now)
         new = self._standing_with(meta, known, stated)
         # The member's state so far in this boot; None if the boot is new to us.
         state = known.state if known is not None and known.meta.boot == meta.boot else None
@@ -279,6 +288,18 @@ class MemberStates:
             self._broadcaster.introduce(meta, b"" if known is not None else certificate.der)
             self.dirty = True
         return out
+
+    def _mute_or_unmute(self, meta: NodeMetadata, certificate: NodeCertificate) -> Out:
+        """Decide whether to listen to a member that is new, was upgraded, or went back to an old release."""
+        member_table, key = self._member_table, meta.key
+        has_expired = self.wall is not None and expired(certificate, self.wall)
+        if meta.is_too_old or has_expired or self.ended(certificate) is not None:
+            was_live = member_table.is_target(key)
+            member_table.mute(key)
+            return [MemberDown(meta.peer, left=True)] if was_live else []
+        if key in member_table.muted:
+            member_table.unmute(key)
+        return []
 
     def _standing_with(
         self, meta: NodeMetadata, known: Standing | None, stated: Statement | None
@@ -327,6 +348,34 @@ class MemberStates:
     def _park(self, meta: NodeMetadata, stated: Statement | None, origin: Origin) -> Out:
         put_newest(self._parked, meta.peer, (meta, stated, origin), _MAX_PARKED)
         return [NeedCertificate(meta.peer, origin.peer)]
+
+    # --- refused members --------------------------------------------------------------------------
+
+    def refused_is_running(self, standing: Standing, now: float) -> Out:
+        """Note a sign of a refused member, from itself or by gossip. Only the first one is reported."""
+        meta = standing.meta
+        if standing.state == LEFT:
+            return []
+        is_reported = meta.key in self.refused
+        self.refused[meta.key] = now
+        if is_reported:
+            return []
+        self._deadlines.set(("silence", meta.key), now + REFUSED_SILENCE)
+        return [Tell(PeerTooOld(meta.name, meta.facts.host, meta.facts.software))]
+
+    def silence_due(self, key: bytes, now: float) -> Out:
+        """Suspect a refused member that has long been silent. It refutes through a member that accepts it."""
+        if key not in self.refused:
+            return []
+        if now < (due := self.refused[key] + REFUSED_SILENCE):
+            self._deadlines.set(("silence", key), due)
+            return []
+        standing = self._member_table.by_key.get(key)
+        if standing is None or standing.state >= DEAD:
+            del self.refused[key]
+            return []
+        self._deadlines.set(("silence", key), now + REFUSED_SILENCE)
+        return self.suspect(standing, now)
 
     # --- certificates ---------------------------------------------------------------------
 
@@ -421,14 +470,17 @@ class Expiry:
                 continue
             ended = self._states.ended(certificate)
             if ended is None and (wall is None or not expired(certificate, wall)):
-                if key in member_table.muted:
+                if key in member_table.muted and not standing.meta.is_too_old:
                     out += self._unmute(standing)
                 continue
             fresh = key not in member_table.muted
             if fresh:
                 out += self._mute(standing, ended)
             agreed = wall is not None and wall > certificate.not_after + LENIENT
-            if (agreed or (fresh and ended is not None)) and standing.state < DEAD:
+            is_revoked = ended is not None and (fresh or standing.meta.is_too_old)
+            if ended is not None:
+                self._states.refused.pop(key, None)
+            if (agreed or is_revoked) and standing.state < DEAD:
                 out += self._states.conclude(standing_of(standing.meta, standing.incarnation, LEFT), now)
         return out
 

@@ -116,7 +116,7 @@ class MemberTable:
         self.digest = me.fingerprint  # XOR of the fingerprints of all alive and suspect members
         self._enrolled = 0 if me.joined else me.fingerprint  # `digest` without token nodes
         self.live = 1  # number of alive and suspect members
-        self.muted: dict[bytes, None] = {}  # members ignored because their certificate is invalid
+        self.muted: dict[bytes, None] = {}  # ignored members: certificate invalid, or release too old
         # Probe targets: live, unmuted members other than us. Those before `_next` were probed in this round.
         self._ring: list[bytes] = []
         self._next = 0

@@ -7,6 +7,7 @@ This module dispatches messages and timers to the others in the package:
 - `member_table` orders updates, so that all views converge.
 - `push_pull` compares member lists on joining, and when digests differ for longer than gossip takes. It also
   retries dead members, so that partitions heal.
+- `releases` says which members are refused as too old.
 - `seeds` dials the addresses through which this node joins.
 - `member_states` tracks the other members, and `local_node` tracks this node.
 
@@ -266,8 +267,22 @@ class Membership:
         standing = self._standing(peer)
         return self._routes.address(standing) if standing is not None else None
 
-    def has_certificate_ended(self, peer: PeerId) -> bool:
-        """Return whether this member's certificate has expired or been revoked."""
+    def is_refused(self, peer: PeerId) -> bool:
+        """Return whether this member's release is too old."""
+        standing = self._standing(peer)
+        return standing is not None and standing.meta.is_too_old
+
+    def refused(self) -> list[Member]:
+        """Return the refused members that seem to be running. Like all muted members, they show as left."""
+        standings = filter(None, map(self._table.get, self._states.refused))
+        return [self._as_member(standing) for standing in standings]
+
+    def is_running_refused(self, name: str) -> bool:
+        """Return whether the node of this name is among `refused`."""
+        return self._member_table.names.get(name) in self._states.refused
+
+    def is_muted(self, peer: PeerId) -> bool:
+        """Return whether a peer is refused, or its certificate has expired or been revoked."""
         key = peer[:8]
         if key in self._table:
             return key in self._member_table.muted
@@ -447,6 +462,15 @@ class Membership:
             )
         return self._finish(self._states.admit(meta, None, Origin(from_peer), now), now)
 
+    def refused_heard(self, peer: PeerId, now: float) -> Out:
+        """Handle a hello or a datagram of a peer whose release is too old."""
+        self._seeds.refused(peer[:8], now)
+        self._schedule_seeds()
+        standing = self._standing(peer)
+        if standing is None or not standing.meta.is_too_old:
+            return []
+        return self._states.refused_is_running(standing, now)
+
     def certificate_arrived(self, certificate: "NodeCertificate", now: float) -> Out:
         """Handle a verified certificate, which pending metadata may be waiting for."""
         return self._finish(self._states.certificate_arrived(certificate, now), now)
@@ -606,6 +630,8 @@ class Membership:
         if isinstance(whom, bytes):
             if what == "suspicion":
                 return self._states.suspicion_due(whom, now)
+            if what == "silence":
+                return self._states.silence_due(whom, now)
             if what == "warning":
                 return self._push_pull.warn(self._table[whom])
             peer = self._routes.linked.get(whom)

@@ -33,6 +33,7 @@ from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
 from ringgossip.identity.member import MemberFacts as MemberFacts
 from ringgossip.kinds import FILES, FIRST_KINDS, KINDS, added_kinds, has_files
 from ringgossip.protocol.core import Signer
+from ringgossip.protocol.membership.releases import is_too_old
 
 # --- abilities --------------------------------------------------------------------------------
 #
@@ -188,6 +189,7 @@ class NodeMetadata:
     key: bytes  # first half of the peer id
     fingerprint: int  # 64-bit hash of `packed`, used in the member-list digest
     joined: bool  # whether the member is a token node (it joined with a token)
+    is_too_old: bool  # whether its release is refused: see `releases.py`
     hears_of_joined: bool  # whether the member's release supports token nodes
 
     @property
@@ -275,6 +277,7 @@ def read_meta(packed: bytes) -> NodeMetadata:
         key=values["peer"][:KEY_BYTES],
         fingerprint=int.from_bytes(hash_tagged("ringgossip 1 member list", packed)[:8], "big"),
         joined=JOINED in facts.abilities,
+        is_too_old=is_too_old(facts.software),
         hears_of_joined=TOKENS in facts.abilities,
     )
 

@@ -22,6 +22,7 @@ MAX_SEEDS = 256  # per source
 # A long list is dialled in batches: once one seed has answered, most of the others are known members.
 _BATCH = 8
 _BATCH_INTERVAL = 0.5
+_MAX_FAILURES = 16  # The backoff has stopped growing by then.
 
 
 class Seeds:
@@ -74,7 +75,7 @@ class Seeds:
         due = sorted(self.due(now), key=lambda address: self._failures.get(address, 0))
         for address in due[:_BATCH]:
             # A dial whose link is not kept may report no result, so retry after a growing timeout.
-            failures = self._failures[address] = min(self._failures.get(address, 0) + 1, 16)
+            failures = self._failures[address] = min(self._failures.get(address, 0) + 1, _MAX_FAILURES)
             timeout = self._settings.seed_answer_within
             self._due[address] = now + Backoff(timeout, 8 * timeout).delay(failures)
         for address in due[_BATCH:]:
@@ -121,6 +122,13 @@ class Seeds:
             if peer == key:
                 del self._peers[address]
                 self.failed(address, now)
+
+    def refused(self, key: bytes, now: float) -> None:
+        """Dial the seed addresses of a refused member at the slowest pace, until it is upgraded."""
+        for address, peer in self._peers.items():
+            if peer == key:
+                self._failures[address] = _MAX_FAILURES
+        self.lost(key, now)
 
     def next_wakeup(self) -> float:
         """Return when the next seed is due."""

@@ -158,7 +158,9 @@ def receive(
     """Check that a message may come by this route, pass it to its handler, and finish the input."""
     kind = type(message)
     if isinstance(source, Address):
-        if m.membership.has_certificate_ended(sender):
+        if m.membership.is_muted(sender):
+            if m.membership.is_refused(sender) and m.valid_certificate(sender) is not None:
+                return finish(m, m.membership.refused_heard(sender, now), now)
             # Links need no such check, because TLS verifies the certificate.
             reason = on_certificates.why_invalid(m, sender)
             return finish(m, on_links.outsider_refused(m, str(source), reason, now), now)
@@ -168,6 +170,8 @@ def receive(
             return finish(m, on_members.misbehaved(m, sender, reason, now), now)
     else:
         if m.dialing.peer_of(source) != sender:
+            if source in m.links_on_hold:
+                return finish(m, on_links.spoke_on_hold(m, source, message, now), now)
             return []  # a late message on a link that was replaced
         m.transfer.heard(sender, now)
     handler, scope = _MESSAGES.get(kind, _IGNORE)

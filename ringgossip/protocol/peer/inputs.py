@@ -349,6 +349,7 @@ class PeerCore:
     def link_broken(self, link: LinkId, reason: str, now: float) -> list[Effect]:
         """Handle a link that closed or broke."""
         m = self.machines
+        m.links_on_hold.pop(link, None)
         peer = m.dialing.link_broken(link, now)
         return finish(m, [] if peer is None else on_members.link_gone(m, peer, now), now)
 

@@ -7,7 +7,6 @@ returns effects for the driver and notices for other machines. All of a peer's s
 from functools import lru_cache
 
 from ringgossip.content.catalog import (
-    CERTIFICATES,
     JOINED,
     JSONL_GAMES,
     NDJSON_GAMES,
@@ -36,7 +35,7 @@ from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.connections import Dialing, Overlay, Unsent
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import BY_DIALLING, NEVER, Choose, Draw, Machine, Restored, Signer
+from ringgossip.protocol.core import BY_DIALLING, NEVER, Choose, Draw, LinkId, Machine, Restored, Signer
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
 from ringgossip.protocol.explaining import Explainer
@@ -129,6 +128,8 @@ class Machines:
         self.limits_hit = LimitsHit()
         self.refusal_summary = RefusalSummary()
         self.asked_certificates: dict[PeerId, float] = {}
+        # Links that refused members have opened, until their first message: see `on_links`.
+        self.links_on_hold: dict[LinkId, tuple[PeerId, NodeCertificate, Address]] = {}
 
         # The catalog, local copies, and per-artifact flags.
         self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
@@ -602,15 +603,8 @@ class Machines:
 
     def _not_dialled_until(self, peer: PeerId, now: float) -> float:
         """Return when a peer may next be dialled. Its breaker does not apply if it is suspect or dead."""
-        if self.signer.certificate.grant is not None and not self.knows_set(peer, JOINED[CERTIFICATES]):
-            return NEVER  # We are a token node, and this peer's release would reject our certificate.
-        ours = self.signer.certificate
-        if (
-            ours.grant is not None
-            and self.clock.wall(now) > ours.not_after
-            and not self.knows_extensions(peer)
-        ):
-            return NEVER  # Our token's original end has passed, which is all that this peer's release checks.
+        if self.membership.is_refused(peer):
+            return NEVER  # For example, it is the author of a version that we want.
         until = self.breakers.held_until(peer, BY_DIALLING, now)
         if now < until and self._is_awaited(peer):
             longest = self.settings.links.longest_retry

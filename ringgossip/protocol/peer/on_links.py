@@ -5,9 +5,12 @@ from ringgossip.events import StrangerRefused
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.core import BY_DIALLING, LINK, CloseLink, LinkId, Out, Send, Source
+from ringgossip.protocol.membership.node_metadata import read_meta
 from ringgossip.protocol.peer import on_certificates, on_members
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.wire.messages import PROTOCOL_VERSION, Certificates, Hello, WallClock
+from ringgossip.wire.messages import PROTOCOL_VERSION, Certificates, Hello, Message, WallClock
+
+_TOO_OLD = "its release is too old"
 
 
 def opened(
@@ -23,6 +26,24 @@ def opened(
     proof = m.catalog.ended(certificate)
     if proof is not None:
         return _turn_away(m, link, peer, proof, address, now)
+    if not dialled and m.membership.is_refused(peer):
+        # Only its hello shows whether it was upgraded. Until then we send nothing: an old peer that is
+        # greeted and then cut off dials again at once, whereas it backs off from a silent one.
+        m.links_on_hold[link] = (peer, certificate, address)
+        return []
+    return _admit(m, link, peer, certificate, address, dialled, now)
+
+
+def _admit(
+    m: Machines,
+    link: LinkId,
+    peer: PeerId,
+    certificate: NodeCertificate,
+    address: Address,
+    dialled: bool,
+    now: float,
+) -> Out:
+    """Use a link if there is room for it, and send our first messages."""
     known = m.catalog.certificate(peer) is not None or m.token_admission.may_enter(certificate, now)
     replaced = m.dialing.linked(peer)
     if not known or not (replaced or m.token_admission.may_link(certificate)):
@@ -82,9 +103,33 @@ def greeted(m: Machines, hello: Hello, sender: PeerId, source: Source, now: floa
     if hello.version < 1:
         raise PeerMisbehaved(f"speaks protocol version {hello.version}")
     m.dialing.greeted(sender)
-    out = m.membership.meta_heard(hello.meta, sender, now) + m.clock.greeted(sender, now)
+    out = m.membership.meta_heard(hello.meta, sender, now)
+    if _is_too_old(hello):
+        out += m.dialing.hang_up(sender, _TOO_OLD) + on_members.link_gone(m, sender, now)
+        return out + m.membership.refused_heard(sender, now)
+    out += m.clock.greeted(sender, now)
     out += m.extensions.greeted(sender, m.clock.wall(now))
     return out + m.anti_entropy.greeted(sender) + m.key_rotation.greeted(sender)
+
+
+def spoke_on_hold(m: Machines, link: LinkId, message: Message, now: float) -> Out:
+    """Handle the first message on a link from a refused member: close the link, unless it has restarted."""
+    peer, certificate, address = m.links_on_hold.pop(link)
+    member = m.membership.member(peer)
+    is_same_run = isinstance(message, Hello) and member is not None and message.boot == member.boot
+    if not isinstance(message, Hello) or message.version < 1 or (is_same_run and _is_too_old(message)):
+        return [CloseLink(link, _TOO_OLD), *m.membership.refused_heard(peer, now)]
+    # A new run of an old release gets our hello once. If it did not know us, it would dial twice a second.
+    out = _admit(m, link, peer, certificate, address, False, now)
+    return out + greeted(m, message, peer, link, now) if m.dialing.peer_of(link) == peer else out
+
+
+def _is_too_old(hello: Hello) -> bool:
+    """Judge the hello itself: the member table may be full, or have a later boot of this node."""
+    try:
+        return read_meta(hello.meta).is_too_old
+    except PeerMisbehaved:
+        return False  # Membership reports it.
 
 
 def clock_received(m: Machines, message: WallClock, sender: PeerId, source: Source, now: float) -> Out:

@@ -17,6 +17,7 @@ from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.lateness import Arrears
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import BRIDGES, LEAF, max_streams
+from ringgossip.protocol.membership.releases import too_old
 from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
 from ringgossip.protocol.peer.machines import Machines
@@ -79,6 +80,7 @@ class Queries(MemberQueries):
         self.extension_of = m.extensions.order_for
         self.extension_orders = m.extensions.orders
         self.token_nodes = m.membership.token_nodes
+        self.refused = m.membership.refused
         self.usurper = m.membership.usurper
         self.breakers = views.breaker_views
         self.limits_hit = m.limits_hit.latest
@@ -274,6 +276,7 @@ class Queries(MemberQueries):
         m = self._m
         return [
             *on_certificates.problems(m),
+            *(too_old(member.name, member.facts.host, member.facts.software) for member in self.refused()),
             *m.explainer.problems(now),
             *m.quotas.problems(),
             *m.repair.problems(now),

@@ -94,6 +94,10 @@ class Placement:
         """Return the current version: `newest` or its fallback; None if the artifact is lost."""
         return self.fallbacks.get(newest.key, newest)
 
+    def is_lost(self, key: ArtifactKey) -> bool:
+        """Return whether no version of an artifact can be had, not even once its author is upgraded."""
+        return self.fallbacks.get(key, key) is None and not self._membership.is_running_refused(key.origin)
+
     def living(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """Return those of these peers that are alive or only suspected."""
         alive = self._membership.alive()

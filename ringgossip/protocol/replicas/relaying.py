@@ -71,6 +71,7 @@ class Relaying:
         self._links = context.dialing.peers
         self._linked = context.dialing.linked
         self._member = context.membership.member
+        self._is_refused = context.membership.is_refused
         self._named = context.membership.peer_named
         self._certificate = certificate
         self._booked = booked  # returns the versions of our own artifacts that a peer is recorded as holding
@@ -247,6 +248,8 @@ class Relaying:
             if not self._may_pass(sender, len(message.body), now):
                 return [LimitHit(sender, "messages that are passed on for it")], None
             return [Send(to, message, LINK)], None
+        if self._is_refused(author):
+            return [], None  # The relay still accepts that release.
         if author == self._me or self._linked(author) or not self._is_genuine(message, author):
             return [], None
         try:

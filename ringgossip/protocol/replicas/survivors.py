@@ -91,7 +91,7 @@ class Survivors:
 
     def lost(self) -> int:
         """Return how many listed artifacts no living member holds."""
-        return sum(fallback is None for fallback in self._fallbacks.values())
+        return sum(map(self._placement.is_lost, self._fallbacks))
 
     def recent_members(self, now: float) -> list[Member]:
         """Return all members, except ephemeral ones that departed over an hour ago or before we started."""
@@ -229,7 +229,11 @@ class Survivors:
         key = newest.key
         out: Out = []
         # What the bucket has is out of reach for now, but not lost.
-        if key.hash in self._seen and not self._placement.bucket.sequence(key):
+        if (
+            key.hash in self._seen
+            and self._placement.is_lost(key)
+            and not self._placement.bucket.sequence(key)
+        ):
             self._seen.remove(key.hash)
             out.append(Tell(ArtifactLost(key.text, newest.sequence)))
         return out + self._transfer.unwant(key, now)
@@ -238,7 +242,8 @@ class Survivors:
         """Download and repair `fallback` in place of the version that was current `before`."""
         key = newest.key
         out: Out = []
-        if key.hash in self._seen and before is not None and before.sequence > fallback.sequence:
+        is_news = key.hash in self._seen and not self._membership.is_running_refused(key.origin)
+        if is_news and before is not None and before.sequence > fallback.sequence:
             out.append(Tell(VersionLost(key.text, before.sequence, fallback.sequence)))
         self._seen.add(key.hash)
         pending = self._transfer.wanted(key)
