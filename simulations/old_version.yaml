@@ -1,7 +1,7 @@
 story: old_version
 about: >-
-  Older peers lack some message types and newer ones send extra fields. All of them still replicate with each
-  other.
+  Peers of the last release run beside newer ones, which send extra fields. All of them still replicate with
+  each other.
 peers:
   - {count: 4, role: selfplay, want: all, name: current}
   - {count: 2, role: selfplay, want: all, version: older, name: older}

@@ -6,6 +6,7 @@ do not know it.
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.errors import ArtifactRefused
+from ringgossip.identity.member import MemberFacts
 from ringgossip.kinds import KINDS, Kind, register_kind
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
@@ -52,11 +54,20 @@ def add_replays() -> None:
 # --- a kind ---------------------------------------------------------------------------------
 
 
-def test_a_new_kind_is_replicated_in_the_simulator_beside_a_peer_that_lacks_it() -> None:
+def test_a_new_kind_is_replicated_in_the_simulator_beside_a_peer_that_lacks_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     add_replays()
+    facts_of = World.facts_of
+
+    def without_replays_on_the_last(world: World, index: int) -> MemberFacts:
+        facts = facts_of(world, index)
+        return replace(facts, abilities=facts.abilities - {"kind:replays"}) if index == 3 else facts
+
+    monkeypatch.setattr(World, "facts_of", without_replays_on_the_last)
     rules = RuleSettings(copies=1)  # so that a returning peer is not offered what others already hold
     specs = [PeerSpec(name, "training", rules=rules) for name in ("a", "b", "c")]
-    world = World([*specs, PeerSpec("old", "training", rules=rules, version="older")], seed=1)
+    world = World([*specs, PeerSpec("plain", "training", rules=rules)], seed=1)
     world.start()
     world.run(3.0)
     ticket = world.publish(0, "replays", "final.txt", size=300_000)
@@ -64,7 +75,7 @@ def test_a_new_kind_is_replicated_in_the_simulator_beside_a_peer_that_lacks_it()
     # A fresh peer waits for one catalog comparison, which must succeed: its fallback takes a minute.
     assert world.publications[ticket].answered_at is not None
     assert [len(node.disk.holdings) for node in world.nodes] == [1, 1, 1, 0]
-    # A restarted member catches up, and the old peer still exchanges the kinds that it knows.
+    # A restarted member catches up, and the last peer still exchanges the kinds that it knows.
     world.crash(1)
     world.publish(0, "replays", "second.txt", size=300_000)
     world.run(60.0)

@@ -302,8 +302,8 @@ class Verbs:
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Submit the authority's signed order to rotate the gossip key. It is gossiped to every peer.
 
-        Returns the members whose software is too old to support rotation. While they remain in the cluster,
-        no peer encrypts with the new key. Raises `UsageError` for an invalid order.
+        Returns the members that are too old to support rotation, which only a peer of an earlier release can
+        have. Raises `UsageError` for an invalid order.
         """
 
     # --- the state of the peer and the cluster ----------------------------------------------------

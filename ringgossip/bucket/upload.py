@@ -343,7 +343,7 @@ def _may_build_on(job: Upload, tip: _Tip) -> bool:
         return False
     if job.is_urgent or not may_lack_games(job, tip.record):
         return True
-    return descent(tip.record, job.record).is_same_file and not job.rebase_if_shrunk
+    return descent(tip.record, job.record).is_same_file
 
 
 def may_lack_games(job: Upload, tip: Record) -> bool:

@@ -295,7 +295,7 @@ def _default_seeds(data: Path | None) -> tuple[str, ...]:
 
     A seed must be alive, enrolled, not ephemeral, and recent enough to admit token nodes.
     """
-    from ringgossip.protocol.membership.node_metadata import JOINED, TOKENS
+    from ringgossip.protocol.membership.node_metadata import JOINED
 
     try:
         if (folder := data or configured_data()) is None:
@@ -311,8 +311,7 @@ def _default_seeds(data: Path | None) -> tuple[str, ...]:
         for member in members
         if member["state"] == "alive"
         and member["addresses"]
-        and TOKENS in member.get("abilities", ())
-        and JOINED not in member["abilities"]
+        and JOINED not in member.get("abilities", ())
         and not member["ephemeral"]
     ]
     if not found:

@@ -324,7 +324,7 @@ def check_members(status: Status, members: Members) -> list[Finding]:
     versions = Counter(str(member["software"]) or "an unknown version" for member in alive)
     report = ", ".join(f"{version} on {count}" for version, count in sorted(versions.items()))
     if len(versions) > 1:
-        report += ": they work together, and `ringgossip help upgrades` says what older ones lack"
+        report += ": they work together; see `ringgossip help upgrades`"
     return [well("members", text), well("versions", report)]
 
 
@@ -534,7 +534,7 @@ async def _handshake(
                 failed.append(f"{name}{getattr(error, 'strerror', None) or error}")
                 answers[seed] = (False, ", ".join(failed))
                 continue
-            met = await Handshaker(credentials, lambda: True).run_handshake(sock, seed, server=False)
+            met = await Handshaker(credentials).run_handshake(sock, seed, server=False)
             if isinstance(met, Refused):
                 failed.append(f"{name}{met.reason}")
                 answers[seed] = (False, ", ".join(failed))

@@ -28,11 +28,10 @@ has retired the name or the token that the node joined with. Their holder is no 
 The caller verifies the signatures of records and certificates before offering them.
 
 Records and certificates are grouped into *sets*, each with its own Merkle digest. `root` covers the sets that
-every release knows. The other sets are compared one by one (`added_root`), so that members with different
-releases or kinds agree on the sets they share. These are: kinds added later; the certificates and built-in
-kinds of token nodes (`JOINED`), which 0.1.0 rejects; the folders of each kind (`folders_of`); and games in
-JSON Lines (`JSONL_GAMES`), which 0.1.0 and 0.2.0 would download again and again, and refuse, as 0.3.0 would
-those with another suffix than `.jsonl` (`NDJSON_GAMES`).
+every member has. The other sets are compared one by one (`added_root`), so that members with different kinds
+agree on the sets they share. These are: kinds added later; the certificates and built-in kinds of token nodes
+(`JOINED`); the folders of each kind (`folders_of`); and games in JSON Lines (`JSONL_GAMES`, `NDJSON_GAMES`).
+Only the first need to be apart, but peers of 0.6.0 and the stored archive expect this split.
 """
 
 import heapq
@@ -62,7 +61,6 @@ CERTIFICATES: Final = "certificates"
 SETS: Final = (CERTIFICATES, *FIRST_KINDS)
 # The corresponding sets for token nodes.
 JOINED: Final = {set_: f"joined/{set_}" for set_ in SETS}
-OF_JOINED: Final = {joined: set_ for set_, joined in JOINED.items()}
 JSONL_GAMES: Final = "jsonl/games"
 NDJSON_GAMES: Final = "ndjson/games"
 _FOLDERS: Final = "folders/"
@@ -77,11 +75,6 @@ _INVERT: Final = bytes(255 - byte for byte in range(256))
 def folders_of(kind: str) -> str:
     """Return the name of the catalog set that holds the folders of `kind`."""
     return _FOLDERS + kind
-
-
-def has_folders(set_: str) -> bool:
-    """Return whether this catalog set holds folders."""
-    return set_.startswith(_FOLDERS)
 
 
 def kind_of(set_: str) -> str:

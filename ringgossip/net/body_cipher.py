@@ -26,13 +26,11 @@ KEY_BYTES = 32
 
 _COUNTER = struct.Struct(">Q")
 _MAX_COUNTER = 2**63
-# The fields of `Head`. Releases up to 0.2.0 send whole bodies, with the first three fields only.
-_SEGMENT_HEAD = struct.Struct(">IQIIIQQQ?")
-_BODY_HEAD = struct.Struct(">IQI")
+_HEAD = struct.Struct(">IQIIIQQQ?")  # the fields of `Head`
 
 Cipher = type[AESGCM] | type[AESOCB3]
 # Keyed by the byte that selects the cipher at the start of a bulk connection.
-CIPHERS: dict[bytes, Cipher] = {b"g": AESGCM, b"o": AESOCB3}
+CIPHERS: dict[bytes, Cipher] = {b"G": AESGCM, b"O": AESOCB3}
 _TRIAL_BYTES, _TRIALS = 2**16, 5
 
 
@@ -77,17 +75,15 @@ def _nonce(counter: int) -> bytes:
 class BodySealer:
     """Encrypts one direction, in one thread: call `head`, then `seal` once for its payload."""
 
-    def __init__(self, key: bytes, cipher: Cipher, segmented: bool = True) -> None:
+    def __init__(self, key: bytes, cipher: Cipher) -> None:
         self._aead = cipher(key)
-        self._segmented = segmented
         self._next = 0
 
     def head(self, head: Head) -> bytes:
         """Return an encrypted header."""
         counter = self._next + self._next % 2  # Headers use even counters, even after one with no payload.
         self._next = counter + 1
-        plaintext = _SEGMENT_HEAD.pack(*head) if self._segmented else _BODY_HEAD.pack(*head[:3])
-        return _COUNTER.pack(counter) + self._aead.encrypt(_nonce(counter), plaintext, None)
+        return _COUNTER.pack(counter) + self._aead.encrypt(_nonce(counter), _HEAD.pack(*head), None)
 
     def seal(self, plaintext: memoryview, sealed: memoryview) -> None:
         """Encrypt the last header's payload into `sealed`, which is `TAG_BYTES` longer."""
@@ -98,11 +94,10 @@ class BodySealer:
 class BodyOpener:
     """Decrypts one direction, in one thread: call `read_head`, then `open` for its payload."""
 
-    def __init__(self, key: bytes, cipher: Cipher, segmented: bool = True) -> None:
+    def __init__(self, key: bytes, cipher: Cipher) -> None:
         self._aead = cipher(key)
-        self._format = _SEGMENT_HEAD if segmented else _BODY_HEAD
         self._next = 0
-        self.head_bytes = _COUNTER.size + self._format.size + TAG_BYTES
+        self.head_bytes = _COUNTER.size + _HEAD.size + TAG_BYTES
 
     def read_head(self, data: bytes) -> Head:
         """Decrypt and validate a header, or raise `PeerMisbehaved`."""
@@ -113,8 +108,7 @@ class BodyOpener:
             plaintext = self._aead.decrypt(_nonce(counter), data[_COUNTER.size :], None)
         except InvalidTag:
             raise PeerMisbehaved("the head of a body is damaged") from None
-        fields = self._format.unpack(plaintext)
-        head = Head(*fields) if self._format is _SEGMENT_HEAD else Head(*fields)._replace(length=fields[2])
+        head = Head(*_HEAD.unpack(plaintext))
         if head.total > MAX_BODY_BYTES:
             raise PeerMisbehaved(f"body of {head.total} bytes, at most {MAX_BODY_BYTES} are allowed")
         if head.offset + head.length > head.total or (head.whole and head.length != head.total):

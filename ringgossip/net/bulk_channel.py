@@ -4,8 +4,8 @@ The two threads do all the work on a body, however many connections there are: r
 or receive, decrypt, verify and write. Trio's thread is notified afterwards. This keeps the bytes in the cache
 of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is handed from thread to thread.
 
-Bodies are striped over the connections in segments (`segments.py`). On a local link, and to an older release,
-there is one connection and a segment is the whole body, for which the threads block in the kernel.
+Bodies are striped over the connections in segments (`segments.py`). On a local link there is one
+connection and a segment is the whole body, for which the threads block in the kernel.
 """
 
 import contextlib
@@ -87,11 +87,7 @@ class BulkChannel:
     The threads run only while there is a connection. The numbering of segments outlasts them.
     """
 
-    def __init__(
-        self, segmented: bool, inbox: Inbox, outbox: Outbox, plaintext: BufferPool, events: ChannelEvents
-    ) -> None:
-        """`segmented` is False with an older release, which knows neither segments nor acknowledgements."""
-        self.segmented = segmented
+    def __init__(self, inbox: Inbox, outbox: Outbox, plaintext: BufferPool, events: ChannelEvents) -> None:
         self.connections: tuple[BulkConnection, ...] = ()
         # Number of connections that segments are spread over; 0 sends whole bodies on the first connection.
         self.stripes = 0
@@ -343,9 +339,7 @@ class BulkChannel:
             data = self._outbox.read(body, plaintext[: body.length])
             if body.problem is not None:
                 return
-            head = Head(body.chunk.request, body.chunk.index, body.length, body.length)
-            if self.segmented:
-                head = self._note_sent(self._register(body, data), 0, body.length, connection, whole=True)
+            head = self._note_sent(self._register(body, data), 0, body.length, connection, whole=True)
             assert body.buffer is not None
             connection.seal(head, data, body.buffer)
         finally:
@@ -534,6 +528,5 @@ class BulkChannel:
         finally:
             if not kept:
                 self._inbox.give_back(buffer)
-        if self.segmented:
-            self._acknowledge(head)
+        self._acknowledge(head)
         self._mailbox.post_later(partial(self._events.received, head, began, ended, verdict or buffer))

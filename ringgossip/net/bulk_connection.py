@@ -22,7 +22,7 @@ from ringgossip.net.sockets import receive_exactly
 from ringgossip.net.tcp import limit_unsent, limit_wakeups, tune
 
 # The first bytes on a bulk connection, distinct from a TLS handshake. A letter for the cipher and the token
-# follow. The letter is a capital if bodies are sent in segments.
+# follow.
 MAGIC = b"ringlane"
 TOKEN_BYTES = 16
 
@@ -37,16 +37,13 @@ def new_token_and_keys() -> tuple[bytes, bytes]:
 class BulkConnection:
     """After `run_handshake`, one thread may send and one receive; any thread may `close`."""
 
-    def __init__(
-        self, sock: socket.socket, keys: bytes, cipher: Cipher, dialled: bool, segmented: bool
-    ) -> None:
+    def __init__(self, sock: socket.socket, keys: bytes, cipher: Cipher, dialled: bool) -> None:
         tune(sock)
         ours, theirs = keys[:KEY_BYTES], keys[KEY_BYTES:]
         if not dialled:
             ours, theirs = theirs, ours
-        self.sealer = BodySealer(ours, cipher, segmented)
-        self.opener = BodyOpener(theirs, cipher, segmented)
-        self.segmented = segmented
+        self.sealer = BodySealer(ours, cipher)
+        self.opener = BodyOpener(theirs, cipher)
         self.name = hashlib.sha256(keys).digest()  # the same on both sides
         self.socket = sock
         self.fileno = sock.fileno()

@@ -240,7 +240,7 @@ class Link:
         return bool(self._black_holes.mss(peer_host(self.socket), trio.current_time()))
 
     def _probe(self, now: float) -> None:
-        if self._host.core.query.max_streams(self.peer) and self.rtt.begin_probe(now):
+        if self.rtt.begin_probe(now):
             self.say(RoundTrip(False))
 
     def _round_trip(self, message: RoundTrip) -> None:

@@ -183,9 +183,7 @@ class Links:
         streams: Streams | None = None,
         black_holes: BlackHoles | None = None,
     ) -> None:
-        self._handshaker = Handshaker(
-            credentials, lambda: host.core.query.hides_names(), lambda one: host.core.query.extension_of(one)
-        )
+        self._handshaker = Handshaker(credentials, lambda one: host.core.query.extension_of(one))
         self._host = host
         self._black_holes = black_holes or BlackHoles()
         self._direct = DirectRoute(resolver, self._black_holes)
@@ -385,7 +383,7 @@ class Links:
                     attached = True
                     return None
                 letter, token = words[len(MAGIC) : -TOKEN_BYTES], words[-TOKEN_BYTES:]
-                if not words.startswith(MAGIC) or letter.lower() not in CIPHERS:
+                if not words.startswith(MAGIC) or letter not in CIPHERS:
                     return Refused("it spoke plain text, not TLS", stranger=True)
                 # The token is sent over the link and may arrive after this connection.
                 while not (found := [link for link in self.all() if token in link.streams.offers]):

@@ -4,8 +4,7 @@ Control messages stay on the TLS link, so they never wait behind a body. The sen
 connections it wants (`protocol/upload/stream_count.py`); the side that dialled the link opens them, and
 either side closes those that are idle. While there is none, bodies go over the link itself.
 
-A broken connection loses no data: its unacknowledged segments are sent again. With an older release, which
-sends no acknowledgements, it ends the link instead.
+A broken connection loses no data: its unacknowledged segments are sent again.
 """
 
 import math
@@ -39,8 +38,8 @@ STALL_TIMEOUT = 30.0  # seconds in which a connection must deliver something
 LAST_IDLE_TIMEOUT = 300.0
 RETRY_PAUSE = 10.0  # seconds after a connection could not be opened
 
-# Timeout for opening a bulk connection. It exceeds the peer's handshake timeout, because an older release
-# ends the whole link if we give up while it is attaching the connection.
+# Timeout for opening a bulk connection. It exceeds the peer's handshake timeout, so that we do not give up
+# on a connection that the peer is attaching.
 _OPEN_TIMEOUT = 4 * HANDSHAKE_TIMEOUT
 # Seconds to wait before reporting a broken bulk connection: if the peer exited, the link ends meanwhile.
 _GRACE = 0.2
@@ -135,7 +134,7 @@ class LinkStreams:
         return self._packets + sent, self._retransmitted + again
 
     def _pair_limit(self) -> int:
-        return max(1, min(self._budget.settings.per_peer, self._host.core.query.max_streams(self._link.peer)))
+        return min(self._budget.settings.per_peer, self._host.core.query.max_streams(self._link.peer))
 
     def _has_room(self) -> bool:
         count = len(self.connections) + self._opening
@@ -149,7 +148,7 @@ class LinkStreams:
         if not link.rtt.local:
             self._check_backlog(trio.current_time())
         if self.channel is not None and self.channel.connections:
-            self.channel.stripes = 0 if link.rtt.local or not self.channel.segmented else self._count.wanted
+            self.channel.stripes = 0 if link.rtt.local else self._count.wanted
             self.channel.post(chunk)
         elif self._held is not None:
             self._held.append(chunk)
@@ -231,9 +230,6 @@ class LinkStreams:
     async def _dial(self) -> None:
         link, sock = self._link, None
         token, keys = new_token_and_keys()
-        segmented = (
-            self.channel.segmented if self.channel else self._host.core.query.max_streams(link.peer) > 0
-        )
         try:
             with trio.fail_after(_OPEN_TIMEOUT):
                 sock = await link.open_parallel()
@@ -242,8 +238,8 @@ class LinkStreams:
                     return
                 link.say(BodyLane(token, keys[:KEY_BYTES], keys[KEY_BYTES:]))
                 cipher = quickest_cipher()
-                connection = BulkConnection(sock, keys, CIPHERS[cipher], True, segmented)
-                sock.send(MAGIC + (cipher.upper() if segmented else cipher) + token)
+                connection = BulkConnection(sock, keys, CIPHERS[cipher], True)
+                sock.send(MAGIC + cipher + token)
                 await connection.run_handshake()
             if self._attach(connection):
                 sock = None
@@ -274,7 +270,7 @@ class LinkStreams:
             return False
         self._reserve(1)
         try:
-            connection = BulkConnection(sock, keys, CIPHERS[letter.lower()], False, letter.isupper())
+            connection = BulkConnection(sock, keys, CIPHERS[letter], False)
             await connection.run_handshake()
             return self._attach(connection)
         finally:
@@ -283,12 +279,10 @@ class LinkStreams:
     def _attach(self, connection: BulkConnection) -> bool:
         """Move bodies over this connection too; raises `OSError` if the threads cannot be started."""
         link = self._link
-        if link.ended or (self.channel is not None and self.channel.segmented != connection.segmented):
+        if link.ended:
             return False
         if self.channel is None:
-            self.channel = BulkChannel(
-                connection.segmented, self._inbox, link.outbox, self._budget.plaintext, self
-            )
+            self.channel = BulkChannel(self._inbox, link.outbox, self._budget.plaintext, self)
         self._budget.choose_congestion_control(connection.socket)
         self.channel.ack_interval = min(_MAX_ACK_INTERVAL, link.rtt.seconds / 2)
         self.channel.add(connection)
@@ -318,9 +312,7 @@ class LinkStreams:
             timeout = LAST_IDLE_TIMEOUT if connection is last or waiting else IDLE_TIMEOUT
             if channel.stalled_for(connection, now) > STALL_TIMEOUT:
                 self.failed(connection, "its connection for chunks has stalled")
-            elif (
-                channel.segmented and now > connection.used_at + timeout and not channel.in_flight(connection)
-            ):
+            elif now > connection.used_at + timeout and not channel.in_flight(connection):
                 self._remove(connection)
         return len(channel.connections) > 1
 
@@ -347,7 +339,7 @@ class LinkStreams:
         if self._link.ended or (connection is not None and connection not in self.connections):
             return
         lost = connection is not None and self._remove(connection)
-        fatal = connection is None or not connection.segmented or isinstance(ending, PeerMisbehaved)
+        fatal = connection is None or isinstance(ending, PeerMisbehaved)
         # Report only a fatal error or lost data. In other cases the peer has closed an idle connection, or
         # reports the loss itself.
         if fatal or lost:

@@ -212,21 +212,16 @@ class Handshaker:
     def __init__(
         self,
         credentials: Credentials,
-        hides_names: Callable[[], bool],
         extension_of: Callable[[NodeCertificate], Extension | None] = lambda certificate: None,
     ) -> None:
-        """`hides_names` returns whether to show our certificate only to clients that know the cluster.
-
-        `extension_of` returns the known order that extends a certificate's token.
-        """
+        """`extension_of` returns the known order that extends a certificate's token."""
         self._credentials = credentials
-        self._hides_names = hides_names
         self._extension_of = extension_of
         credentials.ssl_context(server=True).sni_callback = self._check_name
 
     def _check_name(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> int | None:
         """Check the SNI name before OpenSSL responds; a returned alert code aborts the handshake."""
-        if self._hides_names() and not is_known(name, self._credentials.name_key, time.time()):
+        if not is_known(name, self._credentials.name_key, time.time()):
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
         return None
 

@@ -17,7 +17,7 @@ from ringgossip.content.sidecars import is_bundle
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
-from ringgossip.problems import NOTE, Problem, verdict
+from ringgossip.problems import Problem, verdict
 from ringgossip.protocol.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
@@ -121,7 +121,7 @@ def kinds_to_json(members: Iterable[Member], uses_files: bool) -> dict[str, dict
             if kind not in KINDS:
                 unknown_here.setdefault(kind, []).append(member.name)
         for kind in unknown_kinds(member.facts.abilities):
-            if uses_files or not KINDS[kind].appends:  # No older release knows the built-in `files`.
+            if uses_files or not KINDS[kind].appends:  # A program may have its own kind `files`.
                 unknown_at.setdefault(kind, []).append(member.name)
     return {"unknown_here": unknown_here, "unknown_at": unknown_at}
 
@@ -216,11 +216,11 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
 
 
 def _trouble_to_json(problems: Mapping[Problem, list[str]]) -> list[dict[str, str]]:
-    """Return the list that 0.3.0 shows: a sentence for each node or token that may need an operator."""
+    """Return the key `trouble`: a sentence for each node or token that may need an operator."""
     return [
-        {"node": name, "text": one.message if one.code != "plain_text" else one.text}
+        {"node": name, "text": one.message}
         for one, names in problems.items()
-        if one.degrades or (one.code == "plain_text" and one.severity != NOTE)
+        if one.degrades
         for name in ([one.about] if one.about else names)
     ]
 

@@ -11,14 +11,12 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import LINK, Out, Send
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import HEARS_KEYS, LIFECYCLE
+from ringgossip.protocol.membership.node_metadata import JOINED
 from ringgossip.wire.messages import WallClock
 
 MAX_SKEW: Final = 600.0  # seconds from the median beyond which a clock is wrong
 # Clock changes of up to this many seconds are rounding or drift. Ignoring them keeps timestamps in order.
 _STEP: Final = 2.0
-# The abilities that a member needs for its clock to count. Token nodes lack `HEARS_KEYS`.
-_VOTER: Final = frozenset((LIFECYCLE, HEARS_KEYS))
 
 
 class ClusterClock:
@@ -39,11 +37,9 @@ class ClusterClock:
         return [effect for peer in self._dialing.peers() for effect in self.greeted(peer, now)]
 
     def greeted(self, peer: PeerId, now: float) -> Out:
-        """Send our wall clock to a neighbour whose abilities have just become known."""
+        """Send our wall clock to a neighbour that has just introduced itself."""
         member = self._membership.member(peer)
         if not self._enrolled or self._own is None or member is None:
-            return []
-        if LIFECYCLE not in member.facts.abilities:
             return []
         return [Send(peer, WallClock(max(0, int(now + self._own))), LINK)]
 
@@ -91,5 +87,5 @@ class ClusterClock:
         others = (peer for peer in self._membership.alive() if peer != self._membership.me)
         members = (self._membership.member(peer) for peer in others)
         return self._enrolled and not any(
-            member is not None and member.facts.abilities >= _VOTER for member in members
+            member is not None and JOINED not in member.facts.abilities for member in members
         )

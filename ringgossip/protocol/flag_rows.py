@@ -11,7 +11,6 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     the index's cluster      "", "", ""                                authority       6 bytes of its key
     overwritten model        "", "", a hash of name and root in hex    replaced        its rank by age
     token extension          "", "", the order in hex                  extension       1
-    member with an ability   "", id in hex, ""                         can ABILITY     1
     remembered member        "ephemeral" or "", id in hex, addresses   member          day last seen
     pending offer            the artifact                              for NODE        sequence * 8 + priority
     removed version          the artifact                              had SEQUENCE    the reason
@@ -20,7 +19,8 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     set aside                the artifact                              set_aside       the end's sequence
     failed disk writes       the artifact                              tries           their count
 
-Requests, pins and evictions are in `policy/persisted_flags.py`.
+Requests, pins and evictions are in `policy/persisted_flags.py`. Rows with the flag `can sni` are from
+releases up to 0.6.0, and are ignored.
 """
 
 from collections.abc import Iterable, Iterator
@@ -42,7 +42,6 @@ _HORIZON = "expired_until"
 _NEWCOMER = "newcomer"
 _AUTHORITY = "authority"
 _EXTENSION = "extension"
-_CAN = "can "
 _MEMBER = "member"
 _OFFER = "for "
 _PRIORITIES = 8
@@ -137,16 +136,6 @@ def extension_orders(rows: FlagRows) -> list[bytes]:
 def store_extension_order(packed: bytes, in_force: bool) -> Remember:
     """Persist or delete an order that extends a join token."""
     return Remember(ArtifactKey("", "", packed.hex()), _EXTENSION, int(in_force))
-
-
-def members_with(rows: FlagRows, ability: str) -> list[PeerId]:
-    """Return the members that were last seen with `ability`."""
-    return [PeerId(bytes.fromhex(key.origin)) for key in _numbers(rows, _CAN + ability)]
-
-
-def store_ability(peer: PeerId, ability: str, able: bool) -> Remember:
-    """Persist whether a member has `ability`."""
-    return Remember(ArtifactKey("", peer.hex(), ""), _CAN + ability, int(able))
 
 
 class MemberRow(NamedTuple):

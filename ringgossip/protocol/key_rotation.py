@@ -3,7 +3,7 @@
 The authority's signed order is forwarded over links to enrolled members, including those that return later.
 Each peer takes three steps: accept datagrams encrypted with the new key, then encrypt with it, and finally
 reject older keys. Links still accept older keys, because the certificate authenticates the peer; that is how
-a returning member learns the new key. The rotation pauses while a live member cannot receive the order.
+a returning member learns the new key.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,7 +19,6 @@ USE_AFTER = 10.0
 # Seconds from encrypting with a new key to rejecting older ones. This covers packets in flight and brief
 # partitions.
 END_AFTER = 60.0
-_RECHECK = 10.0
 
 
 class KeyRotation:
@@ -32,17 +31,15 @@ class KeyRotation:
         kept: tuple[bytes, KeyStep],
         links: Callable[[], Sequence[PeerId]],
         hears: Callable[[PeerId], bool],
-        deaf: Callable[[], Sequence[str]],
         now: float,
     ) -> None:
         """`kept` is the persisted last order (empty if none) and the step reached before this start.
 
-        `hears` returns whether a member may be sent the key. `deaf` lists the members that cannot receive it.
+        `hears` returns whether a member may be sent the key.
         """
         self._signer = signer
         self._links = links
         self._hears = hears
-        self._deaf = deaf
         packed, self._step = kept
         self._order = signer.read_key_order(packed) if packed else None
         self._due = now + USE_AFTER if packed and self._step is not KeyStep.END else NEVER
@@ -64,11 +61,8 @@ class KeyRotation:
         return Send(peer, NewGossipKey(order.packed), LINK)
 
     def wake(self, now: float) -> Out:
-        """Take the next step, unless that would cut off a member."""
+        """Take the next step if it is due."""
         if now < self._due or self._order is None:
-            return []
-        if self._deaf():
-            self._due = now + _RECHECK
             return []
         self._step = KeyStep.USE if self._step is KeyStep.OPEN else KeyStep.END
         self._due = now + END_AFTER if self._step is KeyStep.USE else NEVER

@@ -15,7 +15,6 @@ from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import DATAGRAM, LINK, Draw, Knock, LinkId, Out, Send
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import KNOCKS
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, Knocked, KnockWanted, Message
 from ringgossip.wire.seal import OVERHEAD_BYTES
 
@@ -80,7 +79,7 @@ class Reachability:
         ours = () if me is None else me.facts.addresses
         for peer in sorted(self._dialing.peers()):
             member = self._membership.member(peer)
-            if member is None or KNOCKS not in member.facts.abilities or len(self.heard) == HELPERS:
+            if member is None or len(self.heard) == HELPERS:
                 continue
             heard = Heard(peer, member.name)
             self.heard.append(heard)

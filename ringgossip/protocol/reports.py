@@ -1,7 +1,7 @@
 """Members' status reports, and the cluster overview that is built from them."""
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import nlargest
 from itertools import islice, starmap
@@ -9,27 +9,25 @@ from typing import Generic, TypeVar
 
 from ringgossip import problems
 from ringgossip._base.text import bytes_text, estimate_text, names_text, printable
-from ringgossip.content.archive import End, Summary
-from ringgossip.content.catalog import Unlisted
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberFacts, MemberState
 from ringgossip.kinds import KINDS
-from ringgossip.problems import ERROR, NOTE, Problem, problem, urgency
+from ringgossip.problems import NOTE, Problem, problem, urgency
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.lateness import refused_for_room
 from ringgossip.protocol.membership.membership import Member
-from ringgossip.protocol.membership.node_metadata import JOINED, LIFECYCLE, PROBLEMS, REPORTS
+from ringgossip.protocol.membership.node_metadata import JOINED
 from ringgossip.wire.messages import MAX_PROBLEMS, PROBLEM_BYTES, Arriving, Message, Report, ReportWanted
 
 # --- reports ----------------------------------------------------------------------------------
 # On request, a member reports what it holds, lacks and is transferring. Other nodes cannot derive this,
 # because requests and evictions are local. The cluster overview therefore polls all linked members, with one
 # short exchange each, and only while a user is viewing it. Two members behind NAT have no link to each other,
-# so a member linked to both relays their reports. Older releases are not polled.
+# so a member linked to both relays their reports.
 
 PACE = 25  # requests per second; with fifty members, each is polled every two seconds
 REPORT_TIMEOUT = 5.0  # reply timeout in seconds; long enough for a busy machine
@@ -39,7 +37,6 @@ _HELPERS = 2  # linked members asked to relay a report, until one is known to ha
 _PASSED_AGAIN = 1.0  # max age in seconds of a cached report that is relayed
 _MAX_ARRIVING = 16
 _MAX_GIVERS = 4
-_MAX_TROUBLE_BYTES = 500
 # Totals are recomputed at no more than this many versions per second, to limit CPU use.
 _COUNTED_EACH_SECOND = 20_000
 
@@ -86,8 +83,6 @@ class Reports:
         self._dialing = context.dialing
         self._transfer = context.transfer
         self._serving = context.serving
-        self._rules = context.rules
-        self._replica_map = context.replica_map
         self._traffic = traffic
         self.last_day = LastDay(context.started_at)
         self._problems: tuple[Problem, ...] = ()
@@ -105,9 +100,6 @@ class Reports:
         self._held = _Total(context.versions.all_visible, _sizes)
         self.listed = _Total(context.catalog.listed, _listed)
         self._own: tuple[float, Report] | None = None
-        self._in_vain: dict[
-            PeerId, _Total[Record | Summary, Sums]
-        ] = {}  # for members of older releases: see `_wanted_in_vain`
 
     # --- polling ----------------------------------------------------------------------------------
 
@@ -120,7 +112,7 @@ class Reports:
             return []
         self._asked_at = self._reminded_at = now
         self._silent = self._awaited
-        near = [peer for peer in linked if self.answers(peer)]
+        near = list(linked)
         wanted: dict[PeerId, list[bytes]] = {peer: [] for peer in near}
         far = self._far(linked) if near else []
         for peer in far:
@@ -143,9 +135,9 @@ class Reports:
         return [Send(peer, ReportWanted(), LINK) for peer in late]
 
     def _far(self, linked: Sequence[PeerId]) -> list[PeerId]:
-        """Return the members that support reports but have no link to us."""
+        """Return the members that have no link to us."""
         near = dict.fromkeys([self._me, *linked])
-        others = (peer for peer in self._membership.alive() if peer not in near and self.answers(peer))
+        others = (peer for peer in self._membership.alive() if peer not in near)
         return list(islice(others, MAX_UNLINKED))
 
     def awaited(self) -> bool:
@@ -160,14 +152,6 @@ class Reports:
         """Return whether the last poll included this member."""
         return peer in self._asked
 
-    def answers(self, peer: PeerId) -> bool:
-        """Return whether a member's release supports status reports."""
-        return self._can(peer, REPORTS)
-
-    def _can(self, peer: PeerId, ability: str) -> bool:
-        member = self._membership.member(peer)
-        return member is not None and ability in member.facts.abilities
-
     def has_listed(self, origin: str) -> bool:
         """Return whether any artifact of this node is listed."""
         catalog = self._catalog
@@ -180,17 +164,13 @@ class Reports:
     def known(self, now: float) -> dict[PeerId, Report]:
         """Return the recent reports of all members, including our own."""
         self._heard = {peer: entry for peer, entry in self._heard.items() if now < entry[0] + STALE}
-        self._in_vain = {peer: total for peer, total in self._in_vain.items() if peer in self._heard}
-        heard = {
-            peer: self._corrected(peer, self._typed(peer, report), now)
-            for peer, (_, report) in self._heard.items()
-        }
+        heard = {peer: report for peer, (_, report) in self._heard.items()}
         return {self._me: self.own(now), **heard}
 
     def receive(self, message: Message, sender: PeerId, now: float) -> Out:
         """Handle a report request or a report."""
         if isinstance(message, ReportWanted):
-            return [self._send(sender, self.own(now)), *self._help(sender, message.others, now)]
+            return [Send(sender, self.own(now), LINK), *self._help(sender, message.others, now)]
         if not isinstance(message, Report):
             return []
         if message.of:
@@ -211,73 +191,6 @@ class Reports:
         self._heard[peer] = (now, report)
         self._awaited.pop(peer, None)
 
-    # --- older releases ---------------------------------------------------------------------------
-    # Up to 0.3.0 a report has one sentence instead of problems, and no severity: it may be about a full disk
-    # or a stray file. Those releases also drop the problems of a report that they relay.
-    #
-    # 0.2.0 knows neither lifetimes nor cutoffs, and wants an expired artifact for ever once its replicas are
-    # gone. No operator can fix that, so the overview leaves it out. 0.3.0 needs no correction: it gives up
-    # what a cutoff ended as lost, and then no longer reports it.
-
-    def _send(self, peer: PeerId, report: Report) -> Send:
-        return Send(
-            peer, report if self._can(peer, PROBLEMS) else replace(report, problems=(), figures=()), LINK
-        )
-
-    def _typed(self, peer: PeerId, report: Report) -> Report:
-        """Return a report in which a sentence without problems has become a problem."""
-        if report.problems or not report.trouble:
-            return report
-        plain = problem(
-            "plain_text", report.trouble, "`ringgossip status` on that node says how serious it is"
-        )
-        if self._can(peer, PROBLEMS):  # It sets `trouble` only while it is not healthy.
-            plain = plain._replace(severity=ERROR)
-        return replace(report, problems=(plain,))
-
-    def _corrected(self, peer: PeerId, report: Report, now: float) -> Report:
-        """Return a member's report without the expired artifacts that it lacks."""
-        member = self._membership.member(peer)
-        if member is None or not report.lacked or LIFECYCLE in member.facts.abilities:
-            return report
-        total = self._in_vain.setdefault(peer, _Total(lambda: self._wanted_in_vain(peer), _sizes))
-        expired = {kind: (count, size) for kind, count, size in total.at(now)}
-        if not expired:
-            return report
-        lacked = []
-        for kind, count, size in report.lacked:
-            fewer, smaller = expired.get(kind, (0, 0))
-            if count > fewer:
-                lacked.append((kind, count - fewer, max(0, size - smaller)))
-        arriving = tuple(arrival for arrival in report.arriving if not self._is_unlisted(arrival[0]))
-        found = report.problems
-        if not lacked:  # Its sentence is probably about the expired artifacts.
-            remedy = "its release still wants artifacts that have expired: upgrade it to end that"
-            found = tuple(Problem(*one)._replace(severity=NOTE, remedy=remedy) for one in found)
-        return replace(report, lacked=tuple(lacked), arriving=arriving, problems=found)
-
-    def _wanted_in_vain(self, peer: PeerId) -> Iterator[Record | Summary]:
-        """Yield the versions that have expired unknown to this member, and that it wants and lacks."""
-        for record in self._catalog.records():
-            if (
-                not record.withdrawn
-                and self._catalog.unlisted(record) is Unlisted.EXPIRED
-                and not self._replica_map.has_copy(peer, record)
-                and self._rules.census_of(record).wanting(peer, record.key.hash, record.origin, False)
-            ):
-                yield record
-        for summary in self._catalog.archive.select(lambda group: group.end is End.AGED):
-            is_held = any(
-                peer in holders for holders in self._replica_map.versions_of(summary.key_hash).values()
-            )
-            census = self._rules.census(summary.group.set)
-            if not is_held and census.wanting(peer, summary.key_hash, summary.group.origin, False):
-                yield summary
-
-    def _is_unlisted(self, artifact: str) -> bool:
-        parts = artifact.split("/", 2)
-        return len(parts) == 3 and self._catalog.is_unlisted(ArtifactKey(*parts))
-
     # --- relaying ---------------------------------------------------------------------------------
 
     def _help(self, requester: PeerId, keys: bytes, now: float) -> Out:
@@ -286,9 +199,7 @@ class Reports:
         if not keys or requester in self._helped:
             return []
         self._helped[requester] = now
-        linked = {
-            _key(peer): peer for peer in self._dialing.peers() if peer != requester and self.answers(peer)
-        }
+        linked = {_key(peer): peer for peer in self._dialing.peers() if peer != requester}
         out: Out = []
         for start in range(0, len(keys), 8):
             peer = linked.get(keys[start : start + 8])
@@ -306,7 +217,7 @@ class Reports:
         return out
 
     def _passed(self, peer: PeerId, report: Report, requester: PeerId) -> Send:
-        return self._send(requester, replace(report, of=_key(peer)))
+        return Send(requester, replace(report, of=_key(peer)), LINK)
 
     # --- our own report ---------------------------------------------------------------------------
 
@@ -340,10 +251,7 @@ class Reports:
             round(sum(rate for _, _, rate in self._serving.uploads(now))),
             sum(received for received, _ in hours),
             sum(sent for _, sent in hours),
-            next(
-                (_cut(problem.message, _MAX_TROUBLE_BYTES) for problem in self._problems if problem.degrades),
-                "",
-            ),
+            "",
             problems=self._problems,
             figures=self._figures,
         )
@@ -418,7 +326,7 @@ def _listed(records: Sequence[Record]) -> list[Listed]:
     return [total for total in found.values() if total.count or total.sidecars]
 
 
-def _sizes(records: Sequence[Record | Summary]) -> Sums:
+def _sizes(records: Sequence[Record]) -> Sums:
     return _sums((record.kind, record.size) for record in records)
 
 
@@ -468,7 +376,7 @@ class NodeView:
     state: MemberState
     facts: MemberFacts = field(default=MemberFacts(()), repr=False)
     reported: bool = False
-    # Why there is no report: `old` (release too old), `far` (not polled), or empty (no reply).
+    # Why there is no report: `far` (not polled), or empty (no reply).
     silence: str = ""
     held: tuple[Amount, ...] = ()
     lacked: tuple[Amount, ...] = ()
@@ -477,7 +385,7 @@ class NodeView:
     received_last_day: int = 0
     sent_last_day: int = 0
     problems: tuple[Problem, ...] = ()
-    figures: Mapping[str, int] = field(default_factory=dict)  # see `Report`; empty for an older release
+    figures: Mapping[str, int] = field(default_factory=dict)  # see `Report`
 
     @property
     def here(self) -> bool:
@@ -528,8 +436,7 @@ def overview(members: Iterable[Member], reports: Reports, now: float) -> Overvie
 
 def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
     if report is None or not member.is_live:
-        able, asked = reports.answers(member.peer), reports.was_asked(member.peer)
-        silence = "old" if not able else "" if asked else "far"
+        silence = "" if reports.was_asked(member.peer) else "far"
         # Losing an ephemeral node is expected.
         is_lost = member.state is MemberState.DEAD and not member.facts.ephemeral
         found = (node_lost(reports.has_listed(member.name)),) if is_lost else ()
@@ -593,8 +500,6 @@ def _unreported(nodes: Sequence[NodeView]) -> list[str]:
     parts = []
     if silent := named(""):
         parts.append(f"{names_text(silent, 3)} {_verb(silent, 'does', 'do')} not answer")
-    if old := named("old"):
-        parts.append(f"{names_text(old, 3)} cannot report: an older version runs there")
     if far := named("far"):
         parts.append(f"{len(far)} {_verb(far, 'was', 'were')} not asked (no link)")
     return parts

@@ -1,7 +1,7 @@
 """Spread and store the authority's orders that extend join tokens (`identity/extension.py`).
 
 A new order is flooded over the links, and every new link carries the orders in force, so members that were
-offline catch up. Only members with the ability `EXTENSIONS` are sent any. Orders are persisted as flags.
+offline catch up. Orders are persisted as flags.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -27,12 +27,10 @@ class TokenExtensions:
         signer: Signer,
         flags: flag_rows.FlagRows,
         links: Callable[[], Sequence[PeerId]],
-        supports: Callable[[PeerId], bool],
     ) -> None:
-        """`flags` are the persisted flags of earlier runs. `supports` says who may be sent an order."""
+        """`flags` are the persisted flags of earlier runs."""
         self._signer = signer
         self._links = links
-        self._supports = supports
         self._orders: dict[str, Extension] = {}
         for packed in flag_rows.extension_orders(flags):
             with suppress(PeerMisbehaved):  # Other members send a damaged order again.
@@ -71,15 +69,13 @@ class TokenExtensions:
         ]
         out += [Tell(TokenExtended(order.token, order.not_after)) for order in new]
         message = Extensions(tuple(order.packed for order in new))
-        out += [
-            Send(peer, message, LINK) for peer in self._links() if peer != sender and self._supports(peer)
-        ]
+        out += [Send(peer, message, LINK) for peer in self._links() if peer != sender]
         return out, problem
 
     def greeted(self, peer: PeerId, wall: float) -> Out:
         """Send a newly linked member the orders that have not ended by any member's clock."""
         orders = tuple(order.packed for order in self._orders.values() if order.not_after + LENIENT > wall)
-        return [Send(peer, Extensions(orders), LINK)] if orders and self._supports(peer) else []
+        return [Send(peer, Extensions(orders), LINK)] if orders else []
 
     def _add(self, packed: bytes) -> None:
         # Verify only an order that would be stored, so that known ones cost no signature check.

@@ -334,8 +334,7 @@ class Node:
             assert self.core is not None
             self.give(OTHER, 2, self.core.misbehaved, sender, str(error))
             return None
-        kind = type(message)
-        return None if kind is UnknownMessage or kind in self.dialect.lacks else message
+        return None if type(message) is UnknownMessage else message
 
     def judge(self, certificate: NodeCertificate) -> str | None:
         """Return why the handshake rejects this certificate, or None if it is valid."""
@@ -467,8 +466,6 @@ class Node:
     def _send(self, effect: Send) -> None:
         shared, (to, message, lane) = self.shared, effect
         kind, dialect = type(message), self.dialect
-        if kind in dialect.lacks:
-            return
         if lane is DATAGRAM:
             assert isinstance(to, Address), "a datagram goes to an address"
             carried, size = shared.wire.datagram(message, dialect)

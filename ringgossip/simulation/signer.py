@@ -139,7 +139,6 @@ class FakeSigner:
     def __init__(self, authority: Authority, certificate: NodeCertificate, secret: bytes) -> None:
         self._authority = authority
         self.certificate = certificate
-        self.knows_tokens = True  # False for a peer of the first release, which does not support join tokens.
         self._secret = secret
 
     def sign(self, data: bytes) -> bytes:
@@ -148,10 +147,7 @@ class FakeSigner:
 
     def read_certificate(self, der: bytes) -> NodeCertificate:
         """Return a certificate of our cluster, or raise `PeerMisbehaved`."""
-        certificate = self._authority.read(der)
-        if certificate.grant is not None and not self.knows_tokens:
-            raise PeerMisbehaved("its certificate is not signed by this cluster's authority")
-        return certificate
+        return self._authority.read(der)
 
     def read_key_order(self, packed: bytes) -> KeyOrder:
         """Return an order of our authority, or raise `PeerMisbehaved`."""

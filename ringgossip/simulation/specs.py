@@ -31,7 +31,7 @@ class PeerSpec:
     rules: RuleSettings = field(default_factory=RuleSettings)
     max_concurrent: int | None = None  # max concurrent artifact downloads
     version: str = "current"  # software version: current, older or newer
-    joined: bool = False  # True for a token node, which uses no datagrams and is invisible to older peers.
+    joined: bool = False  # True for a token node, which uses no datagrams.
     stranger: bool = False  # Has a certificate from another authority, and a different gossip key.
     may: tuple[str, ...] | None = None  # What its certificate allows it to publish; None: everything.
     reads: tuple[str, ...] | None = None  # What its certificate allows it to read; None: everything.

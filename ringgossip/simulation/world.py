@@ -19,7 +19,6 @@ from random import Random
 from struct import Struct
 from typing import Any
 
-from ringgossip.config.settings import Streams
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar, unpack_record
@@ -116,8 +115,6 @@ it sees, its fanout, and a random generator (only `random()` is reproducible acr
 
 USER_FOLDER = "/user/"
 _LEAVE_DELAY = 0.3  # seconds from a peer's leave announcement to the end of its process
-# The connection settings that peers of older releases use.
-_OLDER_STREAMS = Streams(per_peer=1, congestion="system")
 
 
 class World:
@@ -189,11 +186,10 @@ class World:
         self.carrier.add(spec.up, spec.down)
         node = Node(index, address, self._signer(spec), Disk(spec.disk, games=self.games), self._shared)
         node.dialect = DIALECTS[spec.version]
-        node.signer.knows_tokens = not node.dialect.lacks
         if spec.stranger:
             node.stranger = True
             node.keys = [f"{self.authority.cluster} of others"]
-        self.links.add(node, _OLDER_STREAMS if node.dialect.lacks else spec.streams)
+        self.links.add(node, spec.streams)
         self.nodes.append(node)
         self._last_boot.append(0)
 
@@ -291,9 +287,7 @@ class World:
             storage_group=spec.storage_group,
             zone=spec.zone,
             # Compression is modelled only as a smaller size, so runs do not depend on zstd.
-            abilities=frozenset()
-            if self.nodes[index].dialect.lacks
-            else our_abilities(spec.joined, streams=spec.streams.per_peer) | {COMPRESSION},
+            abilities=our_abilities(spec.joined, streams=spec.streams.per_peer) | {COMPRESSION},
         )
 
     def crash(self, index: int, *, machine: bool = False) -> None:
@@ -498,7 +492,7 @@ class World:
         node, order = self.nodes[by], self.authority.order_key(self.new_number())
         if node.core is not None:
             core = node.core
-            node.give(VERB, 0, lambda now: core.new_gossip_key(order.packed, now)[1])
+            node.give(VERB, 0, core.new_gossip_key, order.packed)
 
     def _check_shared_copy(self, node: Node, record: Record, place: str) -> str:
         """Check a peer's copy on shared storage. Return why it is unusable, or "" if it is usable."""

@@ -228,10 +228,9 @@ MAX_EXTENSIONS = 200
 
 @frozen
 class Extensions(Message):
-    """The authority's orders that extend tokens. Sent only to members that support them.
+    """The authority's orders that extend tokens.
 
-    A token node past its original end also sends its own order first in a handshake, which older releases
-    abort before that.
+    A token node past its original end also sends its own order first in a handshake.
     """
 
     orders: Annotated[tuple[Annotated[bytes, Bytes(MAX_EXTENSION_BYTES)], ...], Items(MAX_EXTENSIONS)]
@@ -244,10 +243,7 @@ class OutOfDate(Message):
 
 @frozen
 class SetRoots(Message):
-    """The roots of the catalog sets that `CatalogRoot` omits because not every release has them.
-
-    Sent only to members whose abilities include these sets.
-    """
+    """The roots of the catalog sets that `CatalogRoot` omits, as far as the receiver knows their kinds."""
 
     roots: Annotated[tuple[tuple[Annotated[str, Text(32)], Short], ...], Items(64)]
 
@@ -301,7 +297,7 @@ class BatchWanted(Message):
 
 @frozen
 class Batch(Message):
-    """Records of routine versions. Sent only to members with the ability `batches`."""
+    """Records of routine versions."""
 
     records: Annotated[tuple[Packed, ...], Items(500)]
 
@@ -499,7 +495,7 @@ class Placed(Message):
 
 @frozen
 class WallClock(Message):
-    """The sender's Unix time in seconds. Enrolled members send it to peers with the `lifecycle` ability."""
+    """The sender's Unix time in seconds. Only enrolled members send it."""
 
     seconds: Count
 
@@ -547,9 +543,9 @@ class Report(Message):
 
     `lacked` is what the node wants but does not have yet, counted in remaining bytes. `arriving` lists its
     largest current downloads. `received` and `sent` are chunk bytes since it started, over at most the last
-    day. `trouble` is the worst problem as a sentence. `of` is the reporting member's key if the report was
-    relayed. `problems` (the worst first) and `figures` (counts by name, such as `delivered` and `pinned`) are
-    filled only for members with the ability `problems`.
+    day. `trouble` is unused, and only keeps the position of the later fields. `of` is the reporting member's
+    key if the report was relayed. `problems` has the worst first. `figures` has counts by name, such as
+    `delivered` and `pinned`.
     """
 
     held: Amounts
@@ -703,8 +699,8 @@ class GetChunks(Message):
     `priority` is an index into `config.settings.PRIORITIES`. With `compressed`, a body may be a zstd frame;
     it is one exactly if it is shorter than its chunk. The frame may be a delta against the requester's older
     chunk at the same index: `bases` has the hash of each such chunk (zeros for none). If the requester has
-    the ability `planes`, a shorter body may also be in the encoding of `content/planes.py`. If it has `runs`,
-    a longer body holds several chunks (`content/runs.py`).
+    the ability `planes`, a shorter body may also be in the encoding of `content/planes.py`. A longer body
+    holds several chunks (`content/runs.py`).
 
     `referred` counts how often this holder has referred the requester to other peers that then delivered too
     little of this content.

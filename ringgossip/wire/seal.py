@@ -10,8 +10,7 @@ start, and when its clock shows that it was resumed from a snapshot (`net/datagr
 the whole header are authenticated.
 
 Packets are filled up to 1232 bytes (`messages.MAX_DATAGRAM_PLAINTEXT`) to avoid fragmentation. Up to 1400
-bytes are allowed, because older peers send larger packets and one node's metadata may exceed 1232 bytes and
-cannot be split.
+bytes are allowed, because one node's metadata may exceed 1232 bytes and cannot be split.
 
 Replay protection is a sliding window of 1024 counters per sender and boot. Only an authentic packet creates
 or advances a window, so an attacker that replays packets can create at most one window per real boot. The

@@ -14,7 +14,7 @@ import buckets
 import pytest
 from cluster import Cluster, Node
 from games import add_games, create_games_db, large_games
-from releases import each_release, python_of
+from releases import NEWEST, python_of
 from waiting import until
 
 from ringgossip.bucket import restore
@@ -137,14 +137,13 @@ def test_rollback_to_a_version_that_only_the_bucket_has(cluster: Cluster, tmp_pa
     assert Path(node.client.wait_for("models", "best.pt").path).read_bytes() == versions[0]
 
 
-@each_release
-def test_games_of_an_older_peer_are_uploaded_for_it(cluster: Cluster, tmp_path: Path, version: str) -> None:
+def test_games_of_an_older_peer_are_uploaded_for_it(cluster: Cluster, tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()
-    old = cluster.node("old").start(python=python_of(version))
+    old = cluster.node("old").start(python=python_of(NEWEST))
     writer = cluster.node("writer", bucket={"url": f"file://{disk}"}).start()
     until(lambda: writer.sees(["old"]) and writer.client.status()["bucket"]["writers"], "both to be ready")
     path = large_games(tmp_path / "old.db", 12)
-    command = [python_of(version), "-m", "ringgossip", "publish", "games", path, "--data", old.data]
+    command = [python_of(NEWEST), "-m", "ringgossip", "publish", "games", path, "--data", old.data]
     subprocess.run([*command, "--copies", "1"], check=True, cwd=tmp_path, env={})
     until(lambda: writer.client.status()["bucket"]["artifacts"], "the upload")
     replica = Path(writer.client.wait_for("games", "old.db").path)

@@ -400,17 +400,14 @@ def test_database_that_shrank_names_the_versions_that_have_its_games(folder: Pat
     assert [one.sequence for one in found.records] == [4, 2]
 
 
-@pytest.mark.parametrize("rebase", [False, True])
-def test_kept_version_is_named_although_the_database_has_grown_again(
-    folder: Path, tmp_path: Path, rebase: bool
-) -> None:
+def test_kept_version_is_named_although_the_database_has_grown_again(folder: Path, tmp_path: Path) -> None:
     writer, reader = pair(folder, tmp_path)
     writer.publish(content(CHUNK), metadata={"games_total": 100})
     manifest = manifest_of(data := content(CHUNK, 1), CHUNK)
     writer.held = {manifest.root: (data, manifest)}
     record = ALICE.record(manifest, "games.db", "games", sequence=3, metadata={"games_total": 200})
-    job = jobs.Upload(record, ALICE.signer.certificate.der, kept=(1,), rebase_if_shrunk=rebase)
-    assert writer.worker.run(job).is_base == rebase
+    job = jobs.Upload(record, ALICE.signer.certificate.der, kept=(1,))
+    assert not writer.worker.run(job).is_base
     assert [one.sequence for one in reader.newest(record, history=True).records] == [3, 1]
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, everywhere
 from deliveries import arrives, publish
-from releases import each_release, python_of
+from releases import NEWEST, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.content.record import Life, make_record
@@ -52,11 +52,8 @@ def known(node: Node) -> int:
 
 
 @pytest.mark.slow
-@each_release
-def test_released_newcomer_gets_listed_and_archived_records(
-    cluster: Cluster, tmp_path: Path, version: str
-) -> None:
-    """The listed records come first, followed by an empty `Records`, which no release used to get."""
+def test_released_newcomer_gets_listed_and_archived_records(cluster: Cluster, tmp_path: Path) -> None:
+    """The listed records come first, followed by an empty `Records`."""
     ours, old = cluster.node("ours"), cluster.node("old")
     gone = Credentials.load(enroll(cluster.authority, "gone", tmp_path / "gone"))
     ours.start().stop()
@@ -65,14 +62,14 @@ def test_released_newcomer_gets_listed_and_archived_records(
     (tmp_path / "hasty.py").write_text(HASTY)
     ours.start(program=(str(tmp_path / "hasty.py"),))
     until(lambda: ours.logs("archived"))
-    old.start(python=python_of(version))
+    old.start(python=python_of(NEWEST))
     until(lambda: old.counter("records_admitted") == COUNT)
     assert old.counter("protocol_errors") == ours.counter("protocol_errors") == 0
 
 
 @pytest.mark.slow
 def test_archive_serves_a_released_peer_and_survives_going_back(cluster: Cluster, tmp_path: Path) -> None:
-    released = python_of("0.3.0")
+    released = python_of(NEWEST)
     ours, old = cluster.node("ours"), cluster.node("old")
     gone = Credentials.load(enroll(cluster.authority, "gone", tmp_path / "gone"))
     ours.start(python=released).stop()

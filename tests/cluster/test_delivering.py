@@ -11,7 +11,7 @@ import pytest
 from cluster import Cluster, Node
 from deliveries import arrives, publish, reload, save, sha256, srv, text
 from games import add_games, create_games_db
-from releases import each_early_release, python_of
+from releases import NEWEST, python_of
 from waiting import until
 
 LOG_RUN = 'echo "$RINGGOSSIP_KIND $RINGGOSSIP_ORIGIN $RINGGOSSIP_SEQUENCE $RINGGOSSIP_PATH" >> "$0"'
@@ -189,9 +189,8 @@ def test_reload_adds_rules_and_a_hanging_command_blocks_nothing(nodes: list[Node
     assert names(folder) == ["hang-1", "hang-2"]
 
 
-@each_early_release
-def test_older_peer_carries_sidecars_to_a_node_that_starts_later(tmp_path: Path, version: str) -> None:
-    python, cluster = python_of(version), Cluster(tmp_path)
+def test_older_peer_carries_sidecars_to_a_node_that_starts_later(tmp_path: Path) -> None:
+    python, cluster = python_of(NEWEST), Cluster(tmp_path)
     try:
         old = cluster.node("old").start(python=python)
         source = save(tmp_path / "out/best.pth", "one", digest=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster
-from releases import EARLY, python_of
+from releases import NEWEST, python_of
 from waiting import until
 
 from ringgossip.identity.authority import enroll
@@ -20,10 +20,12 @@ def run(*words: object, given: str = "") -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_extend_names_older_peers_and_never_sends_them_the_order(cluster: Cluster, tmp_path: Path) -> None:
+def test_order_from_a_file_reaches_all_members_also_of_the_last_release(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     one, two = cluster.node("one").start(), cluster.node("two").start()
-    old = [cluster.node(f"old-{version}").start(python=python_of(version)) for version in EARLY]
-    cluster.meet(one, two, *old)
+    old = cluster.node("old").start(python=python_of(NEWEST))
+    cluster.meet(one, two, old)
     token = make_token(cluster.authority, seeds=(one.address,))
     signed = run(
         "extend", cluster.authority, "-", "--expires", "30d", "-o", tmp_path / "order", given=token.text()
@@ -31,10 +33,9 @@ def test_extend_names_older_peers_and_never_sends_them_the_order(cluster: Cluste
     assert f"ringgossip extend {tmp_path / 'order'} --data DIR" in signed.stdout
     said = json.loads(run("extend", tmp_path / "order", "--data", one.data, "--json").stdout)
     assert (said["token"], said["handed"]) == (token.grant.token, True)
-    assert said["too_old"] == [node.name for node in old]
-    until(lambda: two.events("TokenExtended", token=token.grant.token), "the order to spread")
-    cluster.meet(one, two, *old)
-    assert not [node for node in old if node.events("PeerProtocolError")]
+    assert said["too_old"] == []
+    for node in (two, old):
+        node.event("TokenExtended", token=token.grant.token)
 
     for words, cause in (
         (("token-unknown1", "--expires", "30d"), "made no token named"),

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from checkpoints import checkpoint
 from cluster import Cluster, Node, everywhere
-from releases import each_early_release, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.artifacts import Artifact
@@ -157,30 +156,3 @@ def test_a_coordinator_rolls_a_folder_back_without_receiving_it(cluster: Cluster
     assert operator.counter("chunk_bytes_received") == 0
     with pytest.raises(UsageError, match="games cannot be rolled back"):
         operator.client.rollback("games", "games.db", to=1)
-
-
-@each_early_release
-@pytest.mark.slow
-def test_history_beside_released_peers(cluster: Cluster, tmp_path: Path, version: str) -> None:
-    python = python_of(version)
-    trainer, old = cluster.node("trainer", copies=1, retention=KEEP_THREE), cluster.node("old", copies=1)
-    idle, late = cluster.node("idle", want=[], copies=1), cluster.node("late", copies=1)
-    cluster.meet(trainer.start(), old.start(python=python), idle.start(python=python))
-    publish(trainer, tmp_path, 1, old)
-    wait(idle)
-    publish(trainer, tmp_path, 2, old)
-    # Only a peer that cannot be queried holds version 1: the record comes from one that saw it.
-    cluster.meet(trainer, old, idle, late.start())
-    until(lambda: listed(late).get(1) == ("idle",))
-    assert read(wait(late, version=1)) == content(1)
-
-    # Old releases number each author's versions separately.
-    publish(old, tmp_path, 3, late)
-    with pytest.raises(UsageError, match=r"old and trainer.*version 1"):
-        wait(late, version=1)
-    with pytest.raises(UsageError, match="--origin"):
-        late.client.rollback("models", NAME, to=1)
-    artifact = late.client.rollback("models", NAME, to=1, origin="trainer", timeout=TIMEOUT).artifact
-    everywhere((old, idle, trainer), artifact)
-    assert read(wait(old)) == content(1)
-    assert [node.counter("protocol_errors") for node in (trainer, old, idle, late)] == [0] * 4

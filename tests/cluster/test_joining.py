@@ -9,12 +9,11 @@ from pathlib import Path
 
 import pytest
 import selfplay
-from cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
+from cluster import Cluster, Node, each, everywhere, free_port
 from facts import says
 from games import large_games
 from manual import blocks
 from processes import children_of, read_proc
-from releases import python_of
 from waiting import until
 
 import ringgossip
@@ -203,33 +202,6 @@ def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: P
         lambda: late.events("CertificateExpires", not_after=0), "a late machine to hear that its token ended"
     )
     assert late.name not in one.states()
-
-
-@pytest.mark.slow
-def test_0_1_peer_is_unaffected_by_token_nodes(cluster: Cluster, tmp_path: Path) -> None:
-    new, old, other = (cluster.node(name) for name in ("new", "old", "other"))
-    for node, python in ((new, None), (old, python_of("0.1.0")), (other, None)):
-        node.start(python=python)
-    cluster.meet(new, old, other)
-    machine = Machine(cluster, str(token_of(cluster, new, may="models")["token"])).start()
-    cluster.meet(new, other, machine)
-    theirs = machine.client.publish("models", model(tmp_path, "joined.pth"), copies=2, timeout=60)
-    assert set(theirs.holders) == {"new", "other"}
-    ours = old.client.publish("models", model(tmp_path, "old.pth"), copies=2, timeout=60).artifact
-    everywhere((new, other, machine), ours)
-    # The old peer never sees the token node, and its catalog and member digests still match.
-    assert machine.name not in old.states()
-    assert theirs.artifact.text not in old.catalog()
-    assert command("explain", theirs.artifact.text, "old", "--data", new.data)["code"] == "unknown_origin"
-    assert (old.counter("protocol_errors"), old.counter("strangers_refused")) == (0, 0)
-    before = old.client.status()["counters"]
-    probe_rounds([old], 5)
-    after = old.client.status()["counters"]
-    size, count = (after[name] - before[name] for name in ("datagram_bytes_sent", "datagrams_sent"))
-    assert size / count < 150, "more than probes"
-    machine.stop()
-    until(lambda: new.states()[machine.name] == "left", "the machine to leave")
-    assert old.sees(["new", "old", "other"])
 
 
 # Shorten the phases of key rotation from a minute to tenths of a second.

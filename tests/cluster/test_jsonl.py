@@ -1,4 +1,4 @@
-"""A growing JSON Lines file in a shared folder, beside a collector and peers of the older releases."""
+"""A growing JSON Lines file in a shared folder, beside a collector."""
 
 import json
 import os
@@ -6,9 +6,8 @@ import random
 from contextlib import closing
 from pathlib import Path
 
-from cluster import Cluster, everywhere, probe_rounds
+from cluster import Cluster, everywhere
 from games import add_games, create_games_db
-from releases import EARLY, VARIABLES
 from waiting import until
 
 KEY = "games/player/games.jsonl"
@@ -18,7 +17,7 @@ def games(count: int) -> bytes:
     return b"".join(json.dumps({"moves": os.urandom(5000).hex()}).encode() + b"\n" for _ in range(count))
 
 
-def test_jsonl_grows_rotates_and_disturbs_no_collector_or_old_peer(cluster: Cluster, tmp_path: Path) -> None:
+def test_jsonl_grows_rotates_and_disturbs_no_collector(cluster: Cluster, tmp_path: Path) -> None:
     folder = tmp_path / "out"
     folder.mkdir()
     source = folder / "games.jsonl"
@@ -26,9 +25,7 @@ def test_jsonl_grows_rotates_and_disturbs_no_collector_or_old_peer(cluster: Clus
     share = [{"kind": "games", "folder": str(folder)}]
     player = cluster.node("player", share=share, min_interval_seconds=0).start(wait=False)
     trainer = cluster.node("trainer", collect=True).start(wait=False)
-    pythons = {version: path for version in EARLY if (path := os.environ.get(VARIABLES[version]))}
-    old = [cluster.node(f"old-{name[2]}").start(wait=False, python=path) for name, path in pythons.items()]
-    nodes = [node.ready() for node in (player, trainer, *old)]
+    nodes = [node.ready() for node in (player, trainer)]
     cluster.meet(*nodes)
     assert player.client.status()["shared"]["skipped"] == 0
     replica = trainer.data / "replicas" / KEY
@@ -57,9 +54,4 @@ def test_jsonl_grows_rotates_and_disturbs_no_collector_or_old_peer(cluster: Clus
     until(lambda: trainer.client.status()["collected"]["databases"])
     assert trainer.client.status()["collected"]["troubles"] == {}
 
-    probe_rounds(nodes, 2)
-    for node in old:
-        assert node.counter("chunk_bytes_received") <= (tmp_path / "games.db").stat().st_size
-        assert list(node.catalog()) == ["games/player/games.db"]
-        assert player.client.explain(KEY, node.name)["code"] == "unknown_jsonl"
     assert [node.counter("protocol_errors") for node in nodes] == [0] * len(nodes)

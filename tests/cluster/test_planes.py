@@ -1,11 +1,11 @@
-"""Byte planes between real peers on slow links, beside a release that does not know them."""
+"""Byte planes between real peers on slow links, also with the last release."""
 
 from pathlib import Path
 
 import pytest
 from cluster import Cluster, Node
 from floats import versions
-from releases import python_of
+from releases import NEWEST, python_of
 from waiting import until
 
 from ringgossip.content import chunks
@@ -40,10 +40,11 @@ def test_dense_update_is_a_delta_also_from_a_receiver(cluster: Cluster, tmp_path
     assert 0 < until(lambda: late.counter("chunk_bytes_received")) < 0.5 * SIZE
 
 
-def test_older_peer_exchanges_plain_frames(cluster: Cluster, tmp_path: Path) -> None:
-    python = python_of("0.3.0")
+def test_released_peer_exchanges_planes_in_both_directions(cluster: Cluster, tmp_path: Path) -> None:
+    python = python_of(NEWEST)
     nodes = [cluster.node("new", **SLOW).start(), cluster.node("old", **SLOW).start(python=python)]
     until(lambda: all(node.sees(["new", "old"]) for node in nodes), "both to meet")
     for offset, (author, receiver) in enumerate((nodes, nodes[::-1])):
-        for content in versions(2**20 + offset):
-            assert 0.9 < share(author, receiver, tmp_path / f"{author.name}.bin", content[offset:]) < 0.95
+        first, second = (content[offset * 4 :] for content in versions(SIZE))
+        share(author, receiver, path := tmp_path / f"{author.name}.bin", first)
+        assert share(author, receiver, path, second) < 0.5

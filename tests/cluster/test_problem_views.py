@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from cluster import Cluster, Node, free_port
-from releases import python_of
+from releases import NEWEST, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
@@ -112,13 +112,13 @@ def test_text_views_show_deliveries_lifetimes_and_sidecars(
     assert len(run.json("artifacts", node)["artifacts"]) == 2
 
 
-def test_beside_a_0_3_peer(cluster: Cluster, run: Commands, tmp_path: Path) -> None:
+def test_beside_a_released_peer(cluster: Cluster, run: Commands, tmp_path: Path) -> None:
     old = cluster.node("old", share=share_with_a_stray_file(tmp_path / "games")).start(
-        python=python_of("0.3.0")
+        python=python_of(NEWEST)
     )
     new = cluster.node("new", disk={"floor_bytes": 2**60}).start()
     cluster.meet(old, new)
-    assert until(lambda: reported(new, "old")) == [("plain_text", "warning")]
+    assert until(lambda: reported(new, "old")) == [("not_published", "warning")]
     verdict = until(lambda: new.client.status()["status"] == "degraded" and new.client.status()["verdict"])
     until(
         lambda: {"node": "new", "text": verdict} in old.client.cluster()["trouble"], "the older peer's page"

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 from cluster import Cluster, Node, each, probe_rounds
 from games import add_games, create_games_db
-from releases import VARIABLES
+from releases import NEWEST, VARIABLES
 from waiting import TIMEOUT, until
 
 from ringgossip.identity.tokens import join, make_token
@@ -65,7 +65,7 @@ class Rehearsal:
         self.promised: set[str] = set()
         (cluster.folder / "bucket").mkdir()
         self.store = self.new_store()
-        self.archive = self.machine("archive", lambda _: {}, os.environ.get(VARIABLES["0.3.0"]) or None)
+        self.archive = self.machine("archive", lambda _: {}, os.environ.get(VARIABLES[NEWEST]) or None)
         seeds = (self.store.address, self.archive.address)
         self.token = make_token(cluster.authority, seeds=seeds, ephemeral=True, reads=("models",))
         self.trainer = self.new_trainer()

@@ -6,10 +6,9 @@ from pathlib import Path
 
 from cluster import Cluster, everywhere
 from games import large_games
-from releases import each_early_release, python_of
+from releases import NEWEST, python_of
 from waiting import TIMEOUT, until
 
-from ringgossip.identity.authority import enroll
 from ringgossip.identity.tokens import join, make_token
 
 
@@ -18,20 +17,13 @@ def model(folder: Path, name: str, size: int = 100_000) -> Path:
     return folder / name
 
 
-@each_early_release
-def test_released_peers_accept_read_rights_and_are_held_to_them(
-    cluster: Cluster, tmp_path: Path, version: str
-) -> None:
+def test_released_peers_accept_read_rights_and_are_held_to_them(cluster: Cluster, tmp_path: Path) -> None:
     owner, rented = cluster.node("owner"), cluster.node("rented")
-    credentials = Path(rented.keys["credentials"])
-    if version == "0.1.0":  # It knows no tokens.
-        enroll(cluster.authority, "rented", credentials, reads=("models",))
-    else:
-        token = make_token(cluster.authority, seeds=(owner.address,), reads=("models",))
-        rented.name = join(token, tmp_path / "joined").name
-        rented.keys |= {"node": rented.name, "credentials": str(tmp_path / "joined")}
+    token = make_token(cluster.authority, seeds=(owner.address,), reads=("models",))
+    rented.name = join(token, tmp_path / "joined").name
+    rented.keys |= {"node": rented.name, "credentials": str(tmp_path / "joined")}
     owner.start(wait=False)
-    rented.start(python=python_of(version))
+    rented.start(python=python_of(NEWEST))
     cluster.meet(owner.ready(), rented)
     for node in (owner, rented):
         large_games(tmp_path / f"{node.name}.db", 1)

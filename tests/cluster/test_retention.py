@@ -7,7 +7,7 @@ import sys
 
 import pytest
 from peers import PeerProcess, make_cluster, write_config
-from releases import each_early_release, python_of
+from releases import NEWEST, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
@@ -86,42 +86,14 @@ def test_impossible_terms_are_refused(pair, tmp_path, terms):
         pair[0].client.publish("models", tmp_path / "m.pth", **terms)
 
 
-@each_early_release
 @pytest.mark.slow
-def test_released_peer_keeps_its_copy_of_an_expired_artifact_and_goes_on(cluster, tmp_path, version):
+def test_released_peer_removes_what_we_expire(cluster, tmp_path):
     author = cluster.node("author", retention=[{"kind": "models", "newest": 1}]).start()
-    old, new = cluster.node("old").start(python=python_of(version)), cluster.node("new").start()
+    old, new = cluster.node("old").start(python=python_of(NEWEST)), cluster.node("new").start()
     cluster.meet(author, old, new)
     for step in (1, 2, 3):
         (tmp_path / f"step-{step}").write_bytes(os.urandom(100_000))
         assert author.client.publish("models", tmp_path / f"step-{step}", copies=2, timeout=TIMEOUT).fulfilled
         until(lambda step=step: replicas(new, "step-*") == [f"step-{step}"])
-    assert {"step-1", "step-2", "step-3"} <= set(replicas(old, "step-*"))
+    until(lambda: replicas(old, "step-*") == ["step-3"])
     assert not any(node.events("PeerProtocolError") for node in (author, old, new))
-
-
-@pytest.mark.slow
-def test_0_2_peer_that_wants_what_expired_before_it_joined_raises_no_alarm(cluster, tmp_path):
-    python = python_of("0.2.0")
-    author, new = cluster.start(2)
-    (tmp_path / "expired.bin").write_bytes(os.urandom(100_000))
-    author.client.publish("models", tmp_path / "expired.bin", expires=2, copies=1, timeout=TIMEOUT)
-    new.event("ArtifactExpired")
-    until(
-        lambda: (
-            not any(one.complete for node in (author, new) for one in node.client.artifacts(unlisted=True))
-        )
-    )
-    old = cluster.node("old", interval_seconds=1).start(python=python)
-    until(lambda: "nothing arrived" in str(old.client.cluster()["trouble"]), "its own alarm")
-
-    def seen():
-        found = new.client.cluster()
-        return (
-            found if all(node["reported"] for node in found["nodes"]) and len(found["nodes"]) == 3 else None
-        )
-
-    found = until(seen, "every report")
-    assert (found["verdict"], found["mood"]) == ("3 nodes, all hold everything", "good")
-    assert found["trouble"] == found["transfers"] == []
-    assert [one["severity"] for one in found["problems"] if one["nodes"] == ["old"]] == ["note"]

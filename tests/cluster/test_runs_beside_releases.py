@@ -1,15 +1,15 @@
-"""A release that knows no runs gets single chunks."""
+"""Runs of small chunks between this version and the last release."""
 
 from pathlib import Path
 from random import Random
 
 from cluster import Cluster
-from releases import python_of
+from releases import NEWEST, python_of
 from waiting import until
 
 
 def test_older_peer_exchanges_small_chunks_in_both_directions(cluster: Cluster, tmp_path: Path) -> None:
-    python, wanted = python_of("0.5.0"), {"want": ["files"]}
+    python, wanted = python_of(NEWEST), {"want": ["files"]}
     nodes = [cluster.node("new", **wanted).start(), cluster.node("old", **wanted).start(python=python)]
     until(lambda: all(node.sees(["new", "old"]) for node in nodes), "both to meet")
     for author, receiver in (nodes, nodes[::-1]):

@@ -8,7 +8,7 @@ import pytest
 import yaml
 from cluster import Cluster, Node, each
 from manual import TEXTS
-from releases import VARIABLES
+from releases import NEWEST, VARIABLES
 from waiting import until
 
 [RULES] = re.findall(r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["renting.md"], re.DOTALL)
@@ -26,12 +26,6 @@ def listed(node: Node) -> set[str]:
 def test_successor_continues_and_expires_its_predecessors_checkpoints(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    pythons = {version[2]: os.environ.get(VARIABLES[version]) for version in ("0.2.0", "0.3.0")}
-
-    def old_peers(role: str) -> list[Node]:
-        nodes = {cluster.node(f"{role}-{n}", interval_seconds=1): path for n, path in pythons.items() if path}
-        return [node.ready() for node in [one.start(wait=False, python=path) for one, path in nodes.items()]]
-
     def trainer(name: str) -> tuple[Node, Path]:
         (run := tmp_path / f"{name}-run").mkdir()
         rules = yaml.safe_load(RULES.replace("./checkpoints", str(run)))
@@ -44,13 +38,9 @@ def test_successor_continues_and_expires_its_predecessors_checkpoints(
         (tmp_path / "saving").rename(run / f"checkpoint-{step}")
         each(holders, lambda node: f"checkpoint-{step}/" in listed(node), f"to hold checkpoint {step}")
 
-    def is_calm(nodes: list[Node]) -> bool:
-        seen = store.client.cluster()
-        reported = {node["name"] for node in seen["nodes"] if node["reported"]}
-        return reported >= {node.name for node in nodes} and seen["mood"] == "good"
-
     store = cluster.node("store").start()
-    keepers = old_peers("keeper")
+    python = os.environ.get(VARIABLES[NEWEST])
+    keepers = [cluster.node("keeper").start(python=python)] if python else []
     first, run = trainer("first")
     for step in (1, 2):
         save(run, step, store, *keepers)
@@ -60,18 +50,9 @@ def test_successor_continues_and_expires_its_predecessors_checkpoints(
     for step in (3, 4):
         save(run, step, store, *keepers)
     each(
-        (store, second),
+        (store, second, *keepers),
         lambda node: listed(node) == {"checkpoint-3/", "checkpoint-4/"},
         "to list the last two",
     )
     until(lambda: {path.name for path in run.glob("checkpoint-*")} == {"checkpoint-3", "checkpoint-4"})
-
-    # Older peers keep what the cutoff ended. Those that join after the last copy is gone want it in vain.
-    assert all(len(held(node)) == 4 for node in keepers)
-    until(lambda: is_calm(keepers), "no alarm about old copies")
-    for node in keepers:
-        node.stop()
-    late = old_peers("late")
-    each(late, lambda node: len(node.catalog()) == 4 and len(listed(node)) == 2, "to want all four")
-    until(lambda: is_calm(late), "no alarm about old wants")
     assert [node.client.health_check().status for node in (store, second)] == ["healthy"] * 2

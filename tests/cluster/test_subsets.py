@@ -1,4 +1,4 @@
-"""Any board, any metadata and filtered wants on real peers, beside both releases."""
+"""Any board, any metadata and filtered wants on real peers, also beside the last release."""
 
 import json
 import sqlite3
@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 from facts import says
-from releases import EARLY, python_of
+from releases import NEWEST, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
@@ -25,7 +25,7 @@ def held(node):
 
 
 @pytest.mark.parametrize(
-    "versions", [(), pytest.param(EARLY, marks=pytest.mark.slow)], ids=["alone", "beside the releases"]
+    "versions", [(), pytest.param([NEWEST], marks=pytest.mark.slow)], ids=["alone", "beside a release"]
 )
 def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, versions):
     pythons = [python_of(version) for version in versions]
@@ -78,7 +78,6 @@ def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, version
     for node in old:
         until(lambda node=node: len(held(node)) >= 5)
         assert node.catalog()["models/author/a.bin"].metadata == stated
-        # An old author's record has no board: the filter reads it from the name.
         database(tmp_path / f"{node.name}_go19_2p.db", ("go19", 2))
         node.client.publish("games", tmp_path / f"{node.name}_go19_2p.db")
         until(lambda node=node: f"{node.name}_go19_2p.db" in held(picky))

@@ -6,7 +6,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 from cluster import Cluster, Node, each, everywhere, free_port
-from releases import each_release, python_of
+from releases import NEWEST, python_of
 from waiting import TIMEOUT
 
 SIZE = 6 * 2**20
@@ -20,11 +20,8 @@ def notes_of(node: Node) -> list[str]:
     return [one["code"] for one in node.client.status()["problems"]]
 
 
-@each_release
-def test_released_peer_relays_zones_and_counts_as_no_zone(
-    cluster: Cluster, tmp_path: Path, version: str
-) -> None:
-    old = cluster.node("old").start(python=python_of(version))
+def test_released_peer_without_a_zone_relays_those_of_others(cluster: Cluster, tmp_path: Path) -> None:
+    old = cluster.node("old").start(python=python_of(NEWEST))
     west = cluster.node("west", zone="us").start()
     cluster.meet(old, west)
     # The two never run at the same time, so only the old peer can pass the metadata on.

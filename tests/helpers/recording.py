@@ -45,8 +45,7 @@ class RecordingCore:
 
     inputs: deque[tuple[Any, ...]] = field(default_factory=lambda: deque(maxlen=10_000))
     wanted: dict[tuple[int, int], bytes] = field(default_factory=dict)  # (request, index) -> hash
-    strict: bool = False  # A dialling peer must prove that it knows the cluster.
-    streams: int = 16  # the limit in the other side's node metadata; 0 for an older release
+    streams: int = 16  # the limit in the other side's node metadata
     queued: int = 0  # bytes that the other side has requested
     rtt: float = 0.0
     on_input: Callable[[tuple[Any, ...]], list[Effect]] = field(default=lambda told: [])
@@ -105,9 +104,6 @@ class RecordingCore:
 
     def extension_of(self, certificate) -> None:
         return None
-
-    def hides_names(self) -> bool:
-        return self.strict
 
     def packet_refused(self, address: str, reason: str, now: float) -> list[Effect]:
         return self._note("packet_refused", reason)

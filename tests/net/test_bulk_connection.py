@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import socket
 import struct
 import threading
 from typing import Any
@@ -39,12 +38,12 @@ def opened(opener: BodyOpener, head: Head, body: bytearray) -> bytes | None:
     return bytes(plain) if opener.open(memoryview(body), memoryview(plain)) else None
 
 
-def test_the_format_for_older_releases_does_not_change() -> None:
-    head, body = sealed(BodySealer(KEY, AESGCM, segmented=False), b"one")
+def test_the_format_does_not_change() -> None:
+    head, body = sealed(BodySealer(KEY, AESGCM), b"one")
     aead, counters = AESGCM(KEY), [number.to_bytes(8) for number in (0, 1)]
-    assert head == counters[0] + aead.encrypt(b"body" + counters[0], struct.pack(">IQI", 1, 2, 3), None)
+    fields = struct.pack(">IQIIIQQQ?", 1, 2, 3, 3, 0, 0, 0, 0, True)
+    assert head == counters[0] + aead.encrypt(b"body" + counters[0], fields, None)
     assert body == aead.encrypt(b"body" + counters[1], b"one", None)
-    assert BodyOpener(KEY, AESGCM, segmented=False).read_head(head) == Head(1, 2, 3, 3)
 
 
 @pytest.mark.parametrize("head", [Head(1, 2, 10, 8, 3, whole=False), Head(1, 2, 10, 8), Head(1, 2, 2**25, 1)])
@@ -90,9 +89,7 @@ def bulk_of(node: Node) -> BulkConnection | None:
     return next(iter(node.links.all()[0].streams.connections), None)
 
 
-async def link_with_bulk(alice: Node, bob: Node, older: bool = False) -> None:
-    if older:
-        alice.core.streams = bob.core.streams = 0
+async def link_with_bulk(alice: Node, bob: Node) -> None:
     await alice.link(bob)
     alice.links.all()[0].expect_bodies()
     await until_async(lambda: bulk_of(alice) and bulk_of(bob))
@@ -109,10 +106,9 @@ async def test_a_bulk_connection_is_opened_before_the_first_body(nodes, dialler_
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("older", [False, True])
-async def test_bodies_go_both_ways_on_a_bulk_connection(nodes, older) -> None:
+async def test_bodies_go_both_ways_on_a_bulk_connection(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(alice, bob, older)
+        await link_with_bulk(alice, bob)
         before = len(bob.core.told("chunk_stored"))
         bodies = {1000 + number: os.urandom(700_000) for number in range(8)}
         alice.perform([alice.give(bob, 2, index, body) for index, body in bodies.items()])
@@ -225,17 +221,6 @@ async def test_unreadable_dropped_and_unwanted_bodies_do_not_stop_the_others(nod
             )
         assert bob.core.told("discarded") == [(5, 2000)]
         assert alice.sending.used == bob.receiving.used == 0
-
-
-@pytest.mark.trio
-async def test_with_an_older_release_a_broken_bulk_connection_ends_its_link(nodes) -> None:
-    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(alice, bob, older=True)
-        bulk_of(alice).socket.shutdown(socket.SHUT_RDWR)
-        await bob.core.until("link_broken")
-        await alice.core.until("link_broken")
-        # At least one side records a bulk connection failure, which delays its next attempt.
-        assert [len(node.core.told("bulk_failed")) for node in (alice, bob)] in ([1, 1], [1, 0], [0, 1])
 
 
 @pytest.mark.trio

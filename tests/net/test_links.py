@@ -408,19 +408,15 @@ def handshake(at: Address, server_name: str | None) -> bytes | None:
             return None
 
 
-async def test_certificate_is_shown_only_to_members_in_strict_mode(nodes) -> None:
+async def test_certificate_is_shown_only_to_members(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         key, now = alice.credentials.name_key, time.time()
         month = 30 * 86400
         foreign = Credentials.load(nodes.mallory).name_key
         names = [None, "alice", "example.org", server_name(foreign, now), server_name(key, now - 3 * month)]
         for name in names:
-            # The server name is not required until all members support it.
-            alice.core.strict = False
-            assert b"alice" in await trio.to_thread.run_sync(handshake, alice.address, name)
-            alice.core.strict = True
             assert await trio.to_thread.run_sync(handshake, alice.address, name) is None, name
-        reasons = [reason for (reason,) in await alice.core.until("packet_refused", 2 * len(names))]
+        reasons = [reason for (reason,) in await alice.core.until("packet_refused", len(names))]
         assert sum("knows this cluster" in reason for reason in reasons) == len(names)
         for clock in (now, now - 25 * 86400, now + 25 * 86400):
             name = server_name(key, clock)
@@ -430,7 +426,6 @@ async def test_certificate_is_shown_only_to_members_in_strict_mode(nodes) -> Non
 
 async def test_node_of_another_cluster_learns_the_reason_but_no_names(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.mallory) as mallory:
-        alice.core.strict = True
         mallory.perform([Dial(alice.address, None)])
         [(who, why)] = await mallory.core.until("keys_refused")
         assert who == str(alice.address)

@@ -161,14 +161,6 @@ async def test_the_limits_of_both_sides_hold(nodes, monkeypatch, limit, count):
         assert not alice.core.told("bulk_failed") and not bob.core.told("packet_refused")
 
 
-async def test_an_older_release_keeps_its_single_connection(nodes, monkeypatch):
-    async with far_pair(nodes, monkeypatch) as (alice, bob):
-        alice.core.streams = bob.core.streams = 0
-        await warm_up(alice, bob, count=1)
-        await arrived(bob, give(alice, bob, 3))
-        assert [connection.segmented for connection in connections(bob)] == [False]
-
-
 async def test_probes_find_the_round_trip_time_behind_a_proxy(nodes):
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)

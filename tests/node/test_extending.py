@@ -182,8 +182,8 @@ async def handshake(client: Credentials, server: Credentials, order=None) -> lis
         accepted, _ = listener.accept()
         accepted.setblocking(False)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(run, Handshaker(client, lambda: True, lambda _: order), dialled, False)
-            nursery.start_soon(run, Handshaker(server, lambda: True), accepted, True)
+            nursery.start_soon(run, Handshaker(client, lambda _: order), dialled, False)
+            nursery.start_soon(run, Handshaker(server), accepted, True)
     for result in results.values():
         if isinstance(result, Verified):
             result.stream.close()

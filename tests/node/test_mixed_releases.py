@@ -1,13 +1,9 @@
-"""A mirror's checksums and shards, beside a node that treats them as ordinary files, as 0.5.0 does."""
-
-from unittest.mock import patch
+"""A mirror's checksums and shards, beside versions that were published as ordinary files, as by 0.5.0."""
 
 import pytest
 import trio
 
-from ringgossip.protocol.bucket import key_holders
 from tests.node import test_layouts as distributed
-from tests.node.test_bucket_accidents import add_bucket
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import INDEX, SHARDS, save_with_checksum, write
 from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
@@ -70,22 +66,6 @@ async def test_next_trainer_gets_an_unmarked_link_as_a_link(start: Start, a, b) 
     await rest()
     links = {folder.name: folder.is_symlink() for folder in b.work.glob("models/[a-z]*")}
     assert links == {"checkpoint-1": False, "last": True, "best": False}
-
-
-@on(a=MIRROR, b={"deliver": [MODELS]})
-async def test_names_without_order_stay_until_an_old_writer_has_their_successor(start: Start, a, b) -> None:
-    nas = await add_bucket(start, b)
-    with patch.object(key_holders, "BACKUPS", "of a later release"):
-        await save(a, "models/net-alpha")
-        (obstacle := nas / f"files/models/a/net-delta@{1:016}").touch()
-        for old, new in (("alpha", "bravo"), ("bravo", "delta")):
-            await save(a, f"models/net-{new}")
-            (a.work / f"models/net-{old}").unlink()
-            await rest()
-        assert len(b.peer.artifacts()) == 3
-        obstacle.unlink()
-        await trio.sleep(180)
-        assert [artifact.name for artifact in b.peer.artifacts()] == ["net-delta"]
 
 
 @on(a=MIRROR, b={}, c={"deliver": [MODELS]})

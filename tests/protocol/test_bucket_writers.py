@@ -1,17 +1,13 @@
 """Several writers upload for a trainer without keys, to a bucket that is slower than its saves."""
 
-from dataclasses import replace
-
 import pytest
 
 from ringgossip.content.joint_saves import pack_partners
 from ringgossip.content.record import Life, Record
 from ringgossip.protocol.bucket import uploads as uploading
 from ringgossip.protocol.core import Draft
-from ringgossip.protocol.membership.node_metadata import BACKUPS, MemberFacts
-from ringgossip.protocol.policy.wanting import rendezvous
 from ringgossip.simulation.world import World
-from tests.protocol.test_bucket import KEYS, MB, bucket_of, publish, receipt, spec, started, uploads
+from tests.protocol.test_bucket import KEYS, MB, bucket_of, spec, started, uploads
 
 NAMES = [f"last/rank{rank}.pt" for rank in range(12)]
 
@@ -34,16 +30,6 @@ def save(world: World, *, is_joint: bool = True) -> list[Record]:
     return [world.publications[ticket].record for ticket in tickets.values()]
 
 
-def advertise_older_release(monkeypatch: pytest.MonkeyPatch, older: int) -> None:
-    current_facts = World.facts_of
-
-    def facts(world: World, index: int) -> MemberFacts:
-        current = current_facts(world, index)
-        return replace(current, abilities=current.abilities - {BACKUPS}) if index == older else current
-
-    monkeypatch.setattr(World, "facts_of", facts)
-
-
 @pytest.fixture(autouse=True)
 def every_file_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploading, "LARGE", 0)
@@ -62,22 +48,3 @@ def test_model_that_is_overwritten_keeps_its_turn():
     for _ in range(5):
         save(world, is_joint=False)
     assert {name for _, name, _ in uploads(world)} == set(NAMES)
-
-
-def test_writers_rank_by_file_beside_an_older_one(monkeypatch):
-    advertise_older_release(monkeypatch, older=2)
-    world = cluster(seconds_per_file=0.1)
-
-    def writer_of(file: Record) -> str:
-        return max(world.nodes[1:], key=lambda node: rendezvous(file.key.hash, node.core.me, 1.0)).name
-
-    expected = [(writer_of(file), file.name, 1) for file in save(world)]
-    assert sorted(uploads(world)) == sorted(expected)
-
-
-def test_older_trainer_learns_of_an_upload_by_a_writer_that_it_did_not_ask(monkeypatch):
-    advertise_older_release(monkeypatch, older=0)
-    monkeypatch.setattr(uploading.Uploads, "_ask_writer", lambda *_: [])
-    monkeypatch.setattr(uploading.Discovery, "list_wanted", lambda *_: [])
-    world = cluster(seconds_per_file=0.1)
-    assert "(bucket)" in receipt(world, 0, publish(world, 0, "models", "best.pt"))

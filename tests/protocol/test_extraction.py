@@ -135,13 +135,6 @@ def test_failure_against_a_half_written_successor_is_not_final():
     assert node.begin(1.0) == job
 
 
-def test_older_release_that_wants_games_prevents_extracts(monkeypatch):
-    node = Holder()
-    monkeypatch.setattr(node.m.placement, "has_ability", lambda *_: False)
-    monkeypatch.setattr(extraction, "selects", lambda member, _: member.name == "lasting")
-    assert node.begin() is None and node.warns()
-
-
 def test_backup_copy_stays_only_while_its_predecessors_can_be_compared_with_it():
     node = Holder(want=())
     assert node.obstacle(node.third, Cause.NO_ROOM, "lasting") == guard.UNCOMPARED

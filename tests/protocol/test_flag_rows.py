@@ -12,7 +12,6 @@ ROWS = [
     (ArtifactKey("", "", ""), "stopped", 1),
     (ArtifactKey("", "", ""), "expired_until", 1234),
     (ArtifactKey("", "", "00ff"), "extension", 1),
-    (ArtifactKey("", "ab" * 16, ""), "can fly", 1),
     (ArtifactKey("ephemeral", "ab" * 16, "a.example:1 b.example:2"), "member", 20),
     (KEY, "for worker", 26),
     (KEY, "had 10", 2),
@@ -26,7 +25,6 @@ def test_state_is_written_as_the_released_rows() -> None:
         flag_rows.store_disk_stopped(True),
         flag_rows.store_expiry_horizon(1234),
         flag_rows.store_extension_order(b"\x00\xff", True),
-        flag_rows.store_ability(PEER, "fly", True),
         flag_rows.store_member(MemberRow.of(PEER, ADDRESSES, True), 20),
         flag_rows.store_offer("worker", KEY, 3, 2),
         flag_rows.store_removed(KEY, "10", 2),
@@ -40,7 +38,6 @@ def test_each_reader_finds_only_its_own_rows() -> None:
     assert flag_rows.is_disk_stopped(ROWS) and not flag_rows.is_disk_stopped(ROWS[1:])
     assert flag_rows.expiry_horizon(ROWS) == 1234
     assert flag_rows.extension_orders(ROWS) == []  # The order is malformed.
-    assert flag_rows.members_with(ROWS, "fly") == [PEER] and not flag_rows.members_with(ROWS, "swim")
     [(member, day)] = flag_rows.remembered_members(ROWS).items()
     assert (member.parse(), day) == ((PEER, ADDRESSES, True), 20)
     assert list(flag_rows.pending_offers(ROWS)) == [("worker", KEY, 3, 2)]

@@ -50,14 +50,3 @@ def test_crashed_or_partitioned_node_learns_the_key_on_return() -> None:
     world.restart(0)
     world.run(10.0)
     assert core(world, 0).machines.key_rotation.next_wakeup() == float("inf"), "its disk remembers"
-
-
-def test_new_key_is_unused_while_an_older_release_is_a_member() -> None:
-    world = world_of(*[PeerSpec(f"n{index}") for index in range(3)], PeerSpec("old", version="older"))
-    world.rotate_keys(by=0)
-    world.run(100.0)
-    assert keys(world)[:3] == [(2, False)] * 3
-    assert core(world, 0).new_gossip_key(world.nodes[0].disk.keys[0], 0.0)[0] == ["old"]
-    world.leave(3)
-    world.run(100.0)
-    assert keys(world)[:3] == [(1, True)] * 3

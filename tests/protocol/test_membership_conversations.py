@@ -640,7 +640,7 @@ def test_metadata_is_gossiped_until_several_members_confirm_the_digest() -> None
 
 def test_list_reply_by_datagram_is_truncated_during_mass_join() -> None:
     def answered(*names: str) -> int:
-        lab, page = Lab("bob", *names), pages(Lab("bob").machine._member_table, False, None)[0]
+        lab, page = Lab("bob", *names), pages(Lab("bob").machine._member_table, False)[0]
         out = lab.hear(page, lab.metas["bob"], 0.1)
         said = [effect.message for effect in out if isinstance(effect, Send)]
         return sum(len(message.metas) for message in said if isinstance(message, Cards))

@@ -149,7 +149,7 @@ def test_sample_is_distinct_and_excludes_self(size: int) -> None:
 
 def test_pages_cover_every_key_once_and_fit_into_datagrams() -> None:
     member_table = table_of(130)
-    parts = pages(member_table, False, None)
+    parts = pages(member_table, False)
     assert len(parts) == 3
     assert all(len(encode(page)) <= MAX_DATAGRAM_PLAINTEXT for page in parts)
     assert parts[0].low == bytes(8) and parts[-1].high == b"\xff" * 8
@@ -165,8 +165,8 @@ def test_page_comparison_finds_all_differences(common: int, ours: int, theirs: i
     for number in range(theirs):
         yours.put(standing_of(card_of(f"yours-{number}"), 0, ALIVE), 0.0)
     better, strangers = [], []
-    for page in pages(yours, False, None):
-        found = compare(page, mine, None)
+    for page in pages(yours, False):
+        found = compare(page, mine)
         better += [standing.meta.name for standing, _, _ in found.better]
         strangers += found.strangers
     assert sorted(better) == sorted(f"mine-{number}" for number in range(ours))

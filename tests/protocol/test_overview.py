@@ -89,8 +89,8 @@ MANY = [whole(f"gpu-{number}") for number in range(37)]
             "trouble",
         ),
         (
-            [whole("a"), NodeView("b", MemberState.SUSPECT), NodeView("c", MemberState.ALIVE, silence="old")],
-            ["3 nodes", "b does not", "c cannot", "older"],
+            [whole("a"), NodeView("b", MemberState.SUSPECT), NodeView("c", MemberState.ALIVE, silence="far")],
+            ["3 nodes", "b does not", "1 was not asked"],
             "good",
         ),
     ],
@@ -178,14 +178,13 @@ def test_any_member_sees_other_nodes_transfers() -> None:
         PeerSpec("giver", rules=everything, up=1e6),
         PeerSpec("taker", rules=everything),
         PeerSpec("watcher", rules=nothing),
-        PeerSpec("old", rules=nothing, version="older"),
     )
     world.publish(0, "models", "a.pth", size=20_000_000)
     world.run(4.0)
     seen = poll(world, 2)
-    assert seen.verdict.startswith("4 nodes, 2 hold everything; taker lacks ")
+    assert seen.verdict.startswith("3 nodes, 2 hold everything; taker lacks ")
     assert " of models, arriving from giver, " in seen.verdict
-    assert " s left; old cannot report" in seen.verdict
+    assert " s left" in seen.verdict
     assert world.run_until(lambda: poll(world, 2).mood == "good", 60.0) is not None
     world.crash(0)
     assert world.run_until(lambda: "giver is lost" in poll(world, 2).verdict, 60.0) is not None

@@ -18,17 +18,14 @@ from ringgossip.wire.messages import GetChunks, Interest, NoChunks
 
 ON = LinkId(1)
 PEERS = [peer(number) for number in range(1, 12)]
-OLD = PEERS[-1]
 LARGE = 2**20
 
 
 def holder(content: Manifest) -> Serving:
-    """Return a holder of `content` that is linked to all peers. Only `OLD` does not support referrals."""
+    """Return a holder of `content` that is linked to all peers."""
     inventory = Inventory()
     inventory.add(Origin().record(content, "m.pth", "models"))
-    machine = Serving(
-        settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0, refers=lambda who: who != OLD
-    )
+    machine = Serving(settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0)
     for one in PEERS:
         machine.link_opened(one, 0.0)
     return machine
@@ -83,10 +80,9 @@ def test_disconnected_recipient_does_not_count_as_a_copy() -> None:
     assert ask(machine, PEERS[2], content.root, 1.0) == (1, [])
 
 
-def test_older_peers_and_small_requests_are_not_referred() -> None:
-    for content, requesters in ((manifest_of(1, chunk=LARGE), [*PEERS[:2], OLD]), (manifest_of(1), PEERS)):
-        machine = holder(content)
-        assert [ask(machine, who, content.root, 0.0)[0] for who in requesters] == [1] * len(requesters)
+def test_small_requests_are_not_referred() -> None:
+    machine = holder(content := manifest_of(1))
+    assert [ask(machine, who, content.root, 0.0)[0] for who in PEERS] == [1] * len(PEERS)
 
 
 def test_origin_uploads_about_two_copies_of_a_small_file() -> None:
@@ -135,7 +131,7 @@ def test_fast_origin_uploads_two_copies_and_peers_contact_few_others(monkeypatch
 def test_downloader_returns_to_holder_after_no_or_repeatedly_slow_progress(came, goes_back):
     search = HolderSearch(
         settings=DownloadSettings(),
-        me=OLD,
+        me=PEERS[-1],
         rng=Random(1),
         holders=lambda _: (),
         pullers=lambda _: (),

@@ -1,11 +1,9 @@
 """Status reports: a member can query all others for their holdings, missing artifacts and transfers."""
 
-import pytest
 from cores import core, world_of
 
-from ringgossip.config import RetentionRule
 from ringgossip.kinds import KINDS
-from ringgossip.problems import Problem, problem
+from ringgossip.problems import problem
 from ringgossip.protocol.reports import HOURS, REPORT_TIMEOUT, STALE, LastDay
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.faults.builtin import Pause
@@ -112,42 +110,10 @@ def test_problems_are_reported_worst_first_and_truncated() -> None:
     core(world, 2).report([STRAY._replace(text="\udcff" + "\u00fc" * 1000)] * 100, {})
     found = poll(world)
     assert (found["p1"].problems, found["p1"].figures) == ((FULL, STRAY), (("pinned", 2),))
-    assert (found["p1"].trouble, found["p2"].trouble) == (FULL.message, "")
     assert [len(text.encode()) for _, _, text, *_ in found["p2"].problems] == [500] * 12
     core(world, 1).report([], {})
     world.run(2.0)
     assert poll(world)["p1"].problems == ()
-
-
-def test_member_without_the_ability_gets_and_gives_only_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = world_of(PeerSpec("p0"), PeerSpec("p1"))
-    core(world, 1).report([FULL], {"pinned": 2})
-    monkeypatch.setattr("ringgossip.protocol.reports.PROBLEMS", "an ability that both lack")
-    report = poll(world)["p1"]
-    [(code, severity, text, *_)] = report.problems
-    assert (code, severity, text, report.figures) == ("plain_text", "warning", FULL.message, ())
-    # The same report from a current release has passed through an older relay.
-    monkeypatch.undo()
-    assert core(world, 0).machines.reports.known(world.now)[core(world, 1).me].problems[0][1] == "error"
-
-
-def test_old_member_lacks_only_what_has_not_expired(monkeypatch: pytest.MonkeyPatch) -> None:
-    aging = RuleSettings(retention=(RetentionRule(kind="models", seconds=5),))
-    world = world_of(PeerSpec("p0", rules=aging), PeerSpec("p1", rules=EVERYTHING))
-    world.publish(0, "models", "m.pth", size=1000)
-    world.run(60.0)
-    reports, old = core(world, 0).machines.reports, core(world, 1).me
-    monkeypatch.setattr("ringgossip.protocol.reports.PROBLEMS", "an ability that p1 lacks")
-
-    def seen(count: int, size: int) -> tuple[object, str]:
-        reports.receive(Report((), (("models", count, size),), (), 0, 0, 0, "an alarm"), old, world.now)
-        report = reports.known(world.now)[old]
-        return report.lacked, Problem(*report.problems[0]).severity
-
-    assert seen(1, 1000) == ((("models", 1, 1000),), "warning")
-    monkeypatch.setattr("ringgossip.protocol.reports.LIFECYCLE", "an ability that p1 lacks")
-    assert seen(1, 1000) == ((), "note")
-    assert seen(2, 1007) == ((("models", 1, 7),), "warning")
 
 
 def test_stale_report_is_dropped() -> None:

@@ -218,13 +218,6 @@ def test_version_is_not_routine_if_the_one_before_expires_soon(world, lifetime, 
     assert record.is_routine == is_routine
 
 
-def test_nothing_is_routine_beside_an_older_release() -> None:
-    world = fleet(PeerSpec("old", version="older"))
-    play(world, AUTHOR)
-    assert not newest(world).is_routine
-    assert len(informed(world, 2)) == len(world.nodes)
-
-
 def test_probes_still_reveal_a_missed_explicit_version(world, monkeypatch) -> None:
     get_ahead(world)
     index = bystander(world)

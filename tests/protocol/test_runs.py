@@ -43,7 +43,7 @@ def test_run_is_at_most_a_mebibyte_and_ends_with_a_chunk(first: int, length: int
 class Sender:
     """A `Serving` whose link has a known throughput."""
 
-    def __init__(self, throughput: float = 1e9, is_able: bool = True, **more) -> None:
+    def __init__(self, throughput: float = 1e9, **more) -> None:
         inventory = Inventory()
         inventory.add(RECORD)
         self.serving = Serving(
@@ -51,7 +51,6 @@ class Sender:
             inventory=inventory,
             rng=Random(1),
             now=0.0,
-            accepts_runs=lambda peer: is_able,
             **more,
         )
         self.serving.link_opened(A, 0.0)
@@ -91,9 +90,7 @@ def test_run_ends_at_its_maximum_at_a_gap_and_with_its_request() -> None:
     assert sender.serving.backlog(A) == sender.serving.chunk_bytes_not_sent == 0
 
 
-@pytest.mark.parametrize(
-    "conditions", [{"is_able": False}, {"throughput": 1e6}, {"throughput": 0.0}], ids=str
-)
+@pytest.mark.parametrize("conditions", [{"throughput": 1e6}, {"throughput": 0.0}], ids=str)
 def test_older_peers_and_slow_links_get_single_chunks(conditions: dict) -> None:
     assert Sender(**conditions).request(range(3)).bodies() == [(0, 1), (1, 1), (2, 1)]
 

@@ -1,10 +1,7 @@
 """Orders that extend a token reach every member that supports them, and are stored."""
 
-from dataclasses import replace
-
-from ringgossip.events import PeerLeft, PeerProtocolError
+from ringgossip.events import PeerProtocolError
 from ringgossip.protocol import token_extensions
-from ringgossip.protocol.membership.node_metadata import EXTENSIONS
 from ringgossip.protocol.peer import on_certificates
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
@@ -14,17 +11,9 @@ DAY = 86_400
 SPOT = 3
 
 
-class Mixed(World):
-    """A world in which peer 2 runs a release that knows tokens, but no extensions."""
-
-    def facts_of(self, index: int):
-        facts = super().facts_of(index)
-        return replace(facts, abilities=facts.abilities - {EXTENSIONS}) if index == 2 else facts
-
-
-def formed(kind: type[World] = World) -> World:
+def formed() -> World:
     specs = [PeerSpec(f"node-{number}") for number in range(3)]
-    world = kind([*specs, PeerSpec("spot", joined=True, certificate_life=100.0)], seed=2)
+    world = World([*specs, PeerSpec("spot", joined=True, certificate_life=100.0)], seed=2)
     world.start()
     world.run(10)
     return world
@@ -61,19 +50,6 @@ def test_offline_member_learns_the_order_and_all_keep_it_across_a_power_cut() ->
         assert first.hex() not in str(world.nodes[index].disk.flags)
     world.run(60)
     assert all(counts_spot(world, index) for index in range(4))
-
-
-def test_older_member_gets_no_order_and_cannot_make_the_node_leave() -> None:
-    world = formed(Mixed)
-    extend(world, 30)
-    world.run(5)
-    assert world.nodes[0].core.query.too_old_for_extensions() == ["node-2"]
-    assert [len(orders(world, index)) for index in range(4)] == [1, 1, 0, 1]
-    for node in world.nodes:
-        node.clock.wall_offset += 9 * DAY  # A week after the original end, older releases declare it left.
-    world.run(300)
-    assert [counts_spot(world, index) for index in range(3)] == [True, True, False]
-    assert not [event for _, event in world.nodes[0].events if isinstance(event, PeerLeft)]
 
 
 def test_table_is_bounded_and_keeps_the_orders_that_end_last(monkeypatch) -> None:

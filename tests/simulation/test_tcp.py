@@ -149,8 +149,6 @@ def test_predicts_measured_transfers_within_a_factor_of_two(
         (0.0004, {}, {}, 1),
         (0.1, {"streams": Streams(per_peer=3)}, {}, 3),
         (0.1, {}, {"streams": Streams(per_peer=2)}, 2),
-        (0.1, {"version": "older"}, {}, 1),
-        (0.1, {}, {"version": "older"}, 1),
     ],
 )
 def test_both_sides_limit_the_connections(

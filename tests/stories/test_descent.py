@@ -130,11 +130,3 @@ def test_author_keeps_an_offloaded_version_that_its_user_has_fetched():
           - wait: {by: a, kind: files, origin: a, back: 1, at: 25}
     """)
     assert ending.held("a") == ["a/file@2"]
-
-
-def test_offload_warns_of_a_holder_that_would_drop_the_version(monkeypatch):
-    query = reuse().node("b").core.query
-    [offloaded] = query.kept()
-    assert not query.offload_warnings(offloaded, ["c"])
-    monkeypatch.setattr("ringgossip.protocol.replicas.earlier.OFFLOADS", "an ability that c lacks")
-    assert "older release on c" in query.offload_warnings(offloaded, ["c"])[0]

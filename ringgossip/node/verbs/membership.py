@@ -79,11 +79,10 @@ class MembershipVerbs:
         extension, effects = core.extend(order, trio.current_time())
         self._engine.perform(effects)
         not_after = max(extension.not_after, core.query.token_end(extension.token))
-        return Extended(extension.token, not_after, core.query.too_old_for_extensions())
+        return Extended(extension.token, not_after, [])
 
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Submit the cluster authority's signed order to rotate the gossip key."""
         self._engine.require_open()
-        too_old, effects = self._engine.core.new_gossip_key(order, trio.current_time())
-        self._engine.perform(effects)
-        return too_old
+        self._engine.perform(self._engine.core.new_gossip_key(order, trio.current_time()))
+        return []

@@ -74,8 +74,7 @@ async def offload(
     await engine.pools.index.call(lambda: None)  # The core's note of the offload is on disk before this.
     await workers.call(original.delete)
     engine.perform(core.source_deleted(record, trio.current_time()))
-    warnings = core.query.offload_warnings(record, holders)
-    return result | {"deleted": True, "sequence": record.sequence, "holders": holders, "warnings": warnings}
+    return result | {"deleted": True, "sequence": record.sequence, "holders": holders, "warnings": []}
 
 
 def _original(path: Path, kind: str, data: Path) -> Original:

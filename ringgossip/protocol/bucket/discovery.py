@@ -383,7 +383,7 @@ class Discovery:
         self._watchers.setdefault(peer, -NEVER)
 
     def member_changed(self, peer: PeerId) -> None:
-        """Forget a member that has gone or restarted, possibly with an older release."""
+        """Forget a member that has gone or restarted."""
         self._watchers.pop(peer, None)
 
     def holders_changed(self, peer: PeerId, now: float) -> Out:

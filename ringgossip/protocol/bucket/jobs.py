@@ -52,7 +52,6 @@ class Upload:
     nothing that the bucket already has is relied on. `kept` has the sequences of the older versions that we
     keep because a later one shrank; the game count does not show that once the database has grown again.
     With `is_earlier` the version is itself such a one. `is_urgent` means that a drain waits for it.
-    With `rebase_if_shrunk` a database that has lost games goes up whole, unless it is urgent.
     """
 
     record: Record
@@ -62,7 +61,6 @@ class Upload:
     kept: tuple[int, ...] = ()
     is_earlier: bool = False
     is_urgent: bool = False
-    rebase_if_shrunk: bool = False
 
 
 @frozen

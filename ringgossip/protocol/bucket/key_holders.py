@@ -5,7 +5,7 @@ writes), `r` (reads) or `-` (the bucket fails for it), and KINDS is a bit mask o
 Every peer ranks these members the same way from their metadata, so no election is needed; when a node dies or
 loses access, its artifacts pass to the next one.
 
-`marker:ID` says which bucket that is. Releases before 0.5.0 know only the ID in the first word.
+`marker:ID` says which bucket that is. Until a node knows the marker, the ID in the first word stands for it.
 
 Token nodes run on other people's machines. They count only while no enrolled member can do the job, so that a
 false claim cannot stop uploads.
@@ -19,7 +19,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import BACKUPS, JOINED, kinds_of
+from ringgossip.protocol.membership.node_metadata import JOINED, kinds_of
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import rendezvous
 
@@ -29,7 +29,7 @@ _WORD: Final = re.compile(r"bucket:([0-9a-f]{8}):([wr-]):([0-9a-f]{1,8})")
 
 
 def bucket_id(url: str, node: str, marker: str) -> str:
-    """Return the id that older releases compare. Equal paths on two machines may be two disks."""
+    """Return the id that counts without a marker. Equal paths on two machines may be two disks."""
     if marker and url.startswith("file:"):
         return marker[:8]
     return hash_bytes(f"{url.rstrip('/')} {node if url.startswith('file:') else ''}".encode())[:4].hex()
@@ -47,7 +47,6 @@ class _Access(NamedTuple):
     kinds: tuple[str, ...]
     joined: bool
     marker: str
-    is_older: bool  # Its release is before 0.6.0, which brought `BACKUPS`.
 
     def is_same_bucket(self, other: "_Access") -> bool:
         return self.marker == other.marker if self.marker and other.marker else self.bucket == other.bucket
@@ -59,15 +58,8 @@ def _access_of(abilities: frozenset[str]) -> _Access | None:
             mask = int(found[3], 16)
             kinds = tuple(kind for bit, kind in enumerate(kinds_of(abilities)) if mask >> bit & 1)
             marker = min((other for other in abilities if other.startswith("marker:")), default="")
-            return _Access(found[1], found[2], kinds, JOINED in abilities, marker, BACKUPS not in abilities)
+            return _Access(found[1], found[2], kinds, JOINED in abilities, marker)
     return None
-
-
-def is_older_writer(abilities: frozenset[str], kind: str) -> bool:
-    """Return whether a member may upload a kind with a release before 0.6.0."""
-    access = _access_of(abilities)
-    # The mode does not matter: it is `READS` while the member's writes fail.
-    return access is not None and access.is_older and kind in access.kinds
 
 
 class KeyHolders:
@@ -168,7 +160,7 @@ class KeyHolders:
         members = self._members(record.kind, writes)
         if len(members) <= 1:
             return members
-        key = self._upload_key(record, members) if writes else record.key.hash
+        key = self._upload_key(record) if writes else record.key.hash
 
         def rank(peer: PeerId) -> tuple[int, bool, float]:
             member = self._membership.member(peer)
@@ -183,12 +175,10 @@ class KeyHolders:
 
         return sorted(members, key=rank)
 
-    def _upload_key(self, record: Record, writers: list[PeerId]) -> bytes:
+    def _upload_key(self, record: Record) -> bytes:
         """Return the rendezvous key of an upload. Versions with the same key get the same writer."""
         if record.kind != "models":
             return record.key.hash
-        if any(self.ours[writer].is_older for writer in writers):
-            return record.key.hash  # It ranks by file. If we differed, each would wait for the other.
         # Writers that split a save fall behind at different rates, and then upload parts of different saves.
         return hash_bytes(record.origin.encode())
 

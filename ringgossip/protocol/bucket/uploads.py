@@ -36,7 +36,6 @@ from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.lateness import Timeline
-from ringgossip.protocol.membership.node_metadata import BACKUPS, EPOCHS, LIFECYCLE
 from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
@@ -238,7 +237,6 @@ class Uploads:
         self.to_prune.uploaded(record)
         if result.is_base:
             self.to_prune.base_added(record)
-        self._subscribe_older_origin(record)
         out = self._discovery.uploaded(record, now)
         out += self._report_torn_saves(record, now)
         if result.kept is not None:
@@ -249,15 +247,6 @@ class Uploads:
         if result.needs_base and self._may_rebase(record.key.hash, now):
             out += self._run(Rebase(record), now)
         return out
-
-    def _subscribe_older_origin(self, record: Record) -> None:
-        """Report uploads to a model's origin of 0.3.0 to 0.5.0. It ranks by file, and may not ask us."""
-        if record.kind != "models" or len(self._holders.writers()) <= 1:
-            return
-        for member in self._membership.members():
-            is_older = LIFECYCLE in member.facts.abilities and BACKUPS not in member.facts.abilities
-            if is_older and member.is_live and member.name == record.origin:
-                self._discovery.watch(member.peer)
 
     def _report_torn_saves(self, record: Record, now: float) -> Out:
         """Report a model of which no save could be held until it was stored, as on a full disk."""
@@ -424,11 +413,8 @@ class Uploads:
         return []
 
     def _offer(self, record: Record, writers: list[PeerId]) -> Out:
-        """Offer an earlier version to the first writer that knows such offers."""
-        for peer in writers:
-            if (member := self._membership.member(peer)) is not None and EPOCHS in member.facts.abilities:
-                return self._unsent.say(peer, EarlierOffer(record.packed, True))
-        return []
+        """Offer an earlier version to the first writer, if there is one."""
+        return self._unsent.say(writers[0], EarlierOffer(record.packed, True)) if writers else []
 
     def _due(self, record: Record, pending: _Pending, writers: list[PeerId], now: float) -> float:
         """Return when we should upload a version that we hold."""
@@ -512,11 +498,6 @@ class Uploads:
         has_base = self._contents.sequence(record.key) > record.life.since
         return Length.SHORT if has_base and record.key.hash not in self._discovery.damaged else Length.LONG
 
-    def _has_member_of_0_3(self) -> bool:
-        """That release prunes on the assumption that the number of games never falls within a chain."""
-        abilities = (member.facts.abilities for member in self._membership.members())
-        return any(LIFECYCLE in able and EPOCHS not in able for able in abilities)
-
     def _upload(self, record: Record, now: float) -> Out:
         assert self._settings is not None
         key_hash = record.key.hash
@@ -535,15 +516,7 @@ class Uploads:
         previous = self._contents.newest.get(key_hash, b"")
         repair = key_hash in self._discovery.damaged
         kept = tuple(older.sequence for older in self._versions.predecessors_of(record.key))
-        job = Upload(
-            record,
-            certificate.der,
-            previous,
-            repair,
-            kept,
-            is_urgent=is_urgent,
-            rebase_if_shrunk=self._has_member_of_0_3(),
-        )
+        job = Upload(record, certificate.der, previous, repair, kept, is_urgent=is_urgent)
         return self._run(job, now)
 
     def _lane(self, job: _WriteJob) -> dict[bytes, _WriteJob]:

@@ -14,7 +14,7 @@ rounds of a quiet node, compare exact roots.
 
 A walk finds records in the order of their key hashes, so a newcomer to an old cluster would get the few
 listed ones late, among the many that have ended. A peer that is far behind is therefore sent those first.
-Models lead, and an empty `Records`, which older releases ignore, follows the last of them.
+Models lead, and an empty `Records` follows the last of them.
 
 Source: Demers et al. 1987, sections 1.3 and 1.5; Merkle walk as in Dynamo, section 4.7.
 """

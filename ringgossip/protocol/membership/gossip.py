@@ -5,8 +5,6 @@ A newer broadcast about the same member replaces it. Pings and acks piggyback st
 datagram carries both state updates and node metadata; while both are queued, each is limited to its
 share of the datagram. Broadcasts are serialized once and then concatenated.
 
-Broadcasts about token nodes have their own queues, because they go only to members with the `tokens` ability.
-
 Source: SWIM (Das et al. 2002), section 4.1.
 """
 
@@ -135,42 +133,29 @@ class Broadcaster:
         self._updates: BroadcastQueue[bytes] = BroadcastQueue()
         # Node metadata broadcasts have their own queue, because they are large.
         self.metas: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
-        self._joined_updates: BroadcastQueue[bytes] = BroadcastQueue()
-        self._joined_metas: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
         self._pulse: bytes | None = None
-        self._old_pulse: bytes | None = None
         self._limit_of = (0, 0)
 
     def changed(self) -> None:
         """Invalidate the cached heartbeat."""
-        self._pulse = self._old_pulse = None
+        self._pulse = None
 
     @property
     def pulse(self) -> bytes:
         """Our heartbeat, which every ping and ack carries."""
         pulse = self._pulse
         if pulse is None:
-            pulse = self._pulse = self._pack_pulse(self._member_table.digest)
+            me, digest = self.me, self._member_table.digest
+            pulse = self._pulse = PULSE.pack(
+                me.meta.boot, me.incarnation, me.meta.version, digest, self._root()
+            )
         return pulse
-
-    def _pulse_for(self, to: NodeMetadata | None) -> bytes:
-        """Return our heartbeat, with the member-list digest that this peer expects."""
-        if to is not None and to.hears_of_joined:
-            return self._pulse or self.pulse
-        if self._old_pulse is None:
-            self._old_pulse = self._pack_pulse(self._member_table.digest_with(None))
-        return self._old_pulse
-
-    def _pack_pulse(self, digest: int) -> bytes:
-        me = self.me
-        return PULSE.pack(me.meta.boot, me.incarnation, me.meta.version, digest, self._root())
 
     # --- broadcasts -------------------------------------------------------------------------------
 
     def tell(self, standing: Standing, accuser: bytes) -> None:
         """Queue a broadcast of a member's current state."""
-        queue = self._joined_updates if standing.meta.joined else self._updates
-        queue.put(standing.meta.key, UPDATE_BYTES, standing.pack(accuser))
+        self._updates.put(standing.meta.key, UPDATE_BYTES, standing.pack(accuser))
 
     def introduce(self, meta: NodeMetadata, certificate: bytes) -> None:
         """Queue a broadcast of a member's metadata. Pass `certificate` if the member is new."""
@@ -178,39 +163,29 @@ class Broadcaster:
         if size > _ROOM:
             # Too large for one datagram: send the metadata without the certificate.
             size, certificate = min(len(meta.packed) + 3, _ROOM), b""
-        queue = self._joined_metas if meta.joined else self.metas
-        queue.put(meta.key, size, (meta.packed, certificate))
+        self.metas.put(meta.key, size, (meta.packed, certificate))
 
     def forget(self, key: bytes) -> None:
         """Drop all queued broadcasts about this member."""
-        for queue in (self._updates, self._joined_updates):
-            queue.discard(key)
-        for metas in (self.metas, self._joined_metas):
-            metas.discard(key)
+        self._updates.discard(key)
+        self.metas.discard(key)
 
     def meta_known(self, key: bytes) -> None:
         """Count a duplicate of this member's metadata toward its transmit limit."""
         self.metas.known(key, self._heard_too, self._limit)
-        self._joined_metas.known(key, self._heard_too, self._limit)
 
     def beginning_known(self, key: bytes) -> None:
         """Count a duplicate of this member's first "alive" update toward its transmit limit."""
         self._updates.known(key, self._heard_too, self._limit)
-        self._joined_updates.known(key, self._heard_too, self._limit)
 
     def metas_known(self) -> None:
-        """Drop the queued metadata of enrolled members, because other members already have it."""
+        """Drop the queued metadata, because other members already have it."""
         self.metas = BroadcastQueue()
 
     @property
     def has_news(self) -> bool:
         """Whether any broadcast is queued."""
-        return bool(
-            self._updates.waiting
-            or self.metas.waiting
-            or self._joined_updates.waiting
-            or self._joined_metas.waiting
-        )
+        return bool(self._updates.waiting or self.metas.waiting)
 
     @property
     def unsent(self) -> int:
@@ -233,44 +208,31 @@ class Broadcaster:
 
     def updates(self, to: Standing | None) -> bytes:
         """Return packed updates for `to`, starting with any accusation against it."""
-        if (to is None or to.state == ALIVE) and not (self._updates.waiting or self._joined_updates.waiting):
+        if (to is None or to.state == ALIVE) and not self._updates.waiting:
             return b""  # Fast path: most probes carry nothing.
         first = b""
         if to is not None and to.state != ALIVE and (self.buddy or to.state != SUSPECT):
             first = self.accuse(to)
-        return first + self._take_updates(to, _PING_ROOM - len(first))
+        return first + self._take_updates(_PING_ROOM - len(first))
 
-    def _take_updates(self, to: Standing | None, room: int) -> bytes:
-        taken = b"".join(self._updates.take(room, self._limit)) if self._updates.waiting else b""
-        if self._joined_updates.waiting and _supports_tokens(to):
-            taken += b"".join(self._joined_updates.take(room - len(taken), self._limit))
-        return taken
+    def _take_updates(self, room: int) -> bytes:
+        return b"".join(self._updates.take(room, self._limit)) if self._updates.waiting else b""
 
     def ping(self, number: int, to: Standing) -> Ping:
         """Return a ping for `to`, with piggybacked updates."""
-        return Ping(number, to.meta.key, self._pulse_for(to.meta), self.updates(to))
+        return Ping(number, to.meta.key, self.pulse, self.updates(to))
 
     def ack(self, number: int, to: Standing | None) -> Ack:
         """Return the ack for ping `number`, with piggybacked updates."""
-        return Ack(number, self._pulse_for(None if to is None else to.meta), self.updates(to))
+        return Ack(number, self.pulse, self.updates(to))
 
-    def gossip(self, to: Standing | None = None) -> Gossip | None:
-        """Return the next gossip message for this member, or None if nothing is queued."""
-        joined = bool(self._joined_metas.waiting) and _supports_tokens(to)
-        updates = self._take_updates(to, _UPDATES_SHARE if joined or self.metas.waiting else _ROOM)
-        room = _ROOM - len(updates)
-        taken = self.metas.take(room, self._limit) if self.metas.waiting else []
-        if joined:
-            room -= sum(len(meta) + len(certificate) + 6 for meta, certificate in taken)
-            taken += self._joined_metas.take(room, self._limit)
+    def gossip(self) -> Gossip | None:
+        """Return the next gossip message, or None if nothing is queued."""
+        updates = self._take_updates(_UPDATES_SHARE if self.metas.waiting else _ROOM)
+        taken = self.metas.take(_ROOM - len(updates), self._limit) if self.metas.waiting else []
         metas = tuple(meta for meta, _ in taken)
         certificates = tuple(certificate for _, certificate in taken if certificate)
         return Gossip(updates, metas, certificates) if updates or metas else None
-
-
-def _supports_tokens(to: Standing | None) -> bool:
-    """Return whether this member supports token nodes; an unknown member is assumed not to."""
-    return to is not None and to.meta.hears_of_joined
 
 
 class Gossiper:
@@ -327,7 +289,7 @@ class Gossiper:
             chosen = [known[name] for name in self._choose(others, settings.fanout)]
         for key in chosen:
             standing = self._member_table.by_key[key]
-            message = self._broadcaster.gossip(standing)
+            message = self._broadcaster.gossip()
             if message is not None:
                 out += self._routes.send(standing, message)
         if not self._broadcaster.has_news:

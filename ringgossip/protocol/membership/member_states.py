@@ -384,13 +384,6 @@ class MemberStates:
         certificate = self._certificates(peer) or self._learned.get(peer)
         return certificate and self._extended(certificate)
 
-    def outlives_token(self, peer: PeerId) -> bool:
-        """Return whether a member is valid only because its token was extended."""
-        signed = self._certificates(peer)
-        if signed is None or self.wall is None or self.ended(signed) is not None:
-            return False
-        return signed.not_after < self.wall <= self._extended(signed).not_after
-
     def certificate_arrived(self, certificate: NodeCertificate, now: float) -> Out:
         """Store a verified certificate, and admit any metadata that was waiting for it."""
         put_newest(self._learned, certificate.peer_id, certificate, _MAX_LEARNED)

@@ -13,17 +13,13 @@ and `Standing` objects are shared between tables.
 Source: SWIM (Das et al. 2002), section 4.2.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache, reduce
 from struct import Struct
 from typing import Final
 
-from ringgossip.content.catalog import Catalog
-from ringgossip.identity import PeerId
-from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.identity.member import Member, MemberState
-from ringgossip.protocol import flag_rows
-from ringgossip.protocol.core import Draw, Out
+from ringgossip.protocol.core import Draw
 from ringgossip.protocol.membership.node_metadata import NodeMetadata
 
 # --- the table --------------------------------------------------------------------------------
@@ -114,7 +110,6 @@ class MemberTable:
         self._lent = False  # `names` is shared with other tables (copy on write)
         self.fallen: dict[bytes, float] = {}  # dead or left member -> since when; oldest first
         self.digest = me.fingerprint  # XOR of the fingerprints of all alive and suspect members
-        self._enrolled = 0 if me.joined else me.fingerprint  # `digest` without token nodes
         self.live = 1  # number of alive and suspect members
         self.muted: dict[bytes, None] = {}  # ignored members: certificate invalid, or release too old
         # Probe targets: live, unmuted members other than us. Those before `_next` were probed in this round.
@@ -132,9 +127,9 @@ class MemberTable:
         if old is None or old.meta.name != meta.name:
             self._writable_names().setdefault(meta.name, key)
         if was and old is not None:
-            self._mark(old.meta)
+            self.digest ^= old.meta.fingerprint
         if is_:
-            self._mark(meta)
+            self.digest ^= meta.fingerprint
         if is_ and not was:
             self.live += 1
             self.fallen.pop(key, None)
@@ -145,16 +140,6 @@ class MemberTable:
             self._remove(key)
         elif old is None:
             self.fallen[key] = now
-
-    def _mark(self, meta: NodeMetadata) -> None:
-        """Toggle a member's fingerprint in the digests."""
-        self.digest ^= meta.fingerprint
-        if not meta.joined:
-            self._enrolled ^= meta.fingerprint
-
-    def digest_with(self, other: NodeMetadata | None) -> int:
-        """Return the digest to compare with `other`: without token nodes unless it supports them."""
-        return self.digest if other is not None and other.hears_of_joined else self._enrolled
 
     def forget(self, key: bytes) -> None:
         """Remove the tombstone of a dead or left member."""
@@ -175,7 +160,6 @@ class MemberTable:
         else:
             self._writable_names().update(names)
         self.digest ^= 0 if self.me in table else mine.meta.fingerprint
-        self._enrolled = self.digest
         self._ring = list(self.by_key)
         for key in (self.me, *self.muted):
             if key in self.by_key:
@@ -275,78 +259,10 @@ class MemberTable:
         """Return the other live, unmuted members. The caller must not keep or modify the result."""
         return self._ring
 
-    def list_entries(self, low: bytes, high: bytes, other: NodeMetadata | None) -> dict[bytes, Standing]:
-        """Return the members with keys in [low, high] that may be sent to `other`, sorted by key.
+    def list_entries(self, low: bytes, high: bytes) -> dict[bytes, Standing]:
+        """Return the members with keys in [low, high], sorted by key.
 
         Scans the whole table, so use it only for push-pull sync.
         """
-        table, all_ = self.by_key, other is not None and other.hears_of_joined
-        return {
-            key: table[key]
-            for key in sorted(table)
-            if low <= key <= high and (all_ or not table[key].meta.joined)
-        }
-
-
-# --- ability rollout ------------------------------------------------------------------------------
-
-
-class Rollout:
-    """Detects when every member has an ability, so that the ability can be required.
-
-    An offline node may return with an old release and must still be admitted. The rollout is therefore
-    complete only when every node with valid credentials has been seen with the ability. The set of those
-    nodes is persisted across restarts.
-    """
-
-    def __init__(
-        self,
-        *,
-        ability: str,
-        catalog: Catalog,
-        members: Callable[[], Iterable[Member]],
-        flags: flag_rows.FlagRows,
-        extended: Callable[[NodeCertificate], NodeCertificate],
-    ) -> None:
-        """`flags` are the persisted flags from earlier calls of `recheck`. `extended` applies extensions."""
-        self._extended = extended
-        self.complete = False
-        self._ability = ability
-        self._catalog = catalog
-        self._members = members
-        self._able = dict.fromkeys(flag_rows.members_with(flags, ability))
-
-    def recheck(self, wall: float) -> Out:
-        """Update `complete` from the current members; `wall` is in Unix seconds."""
-        catalog = self._catalog
-        valid = {
-            certificate.peer_id: None
-            for certificate in catalog.certificates()
-            if not (
-                certificate.retires
-                or expired(self._extended(certificate), wall)
-                or catalog.ended(certificate)
-            )
-        }
-        out: Out = []
-        all_can = True
-        for member in self._members():
-            able = self._ability in member.facts.abilities
-            if member.peer in valid:
-                out += self._note(member.peer, able)
-            elif not able and catalog.certificate(member.peer) is None:
-                all_can = False  # This member's certificate has not arrived yet.
-        for peer in [peer for peer in self._able if peer not in valid]:
-            out += self._note(peer, False)
-        # A node that is alone cannot know which release its first peer will run.
-        self.complete = all_can and len(valid) > 1 and all(peer in self._able for peer in valid)
-        return out
-
-    def _note(self, peer: PeerId, able: bool) -> Out:
-        if able == (peer in self._able):
-            return []
-        if able:
-            self._able[peer] = None
-        else:
-            del self._able[peer]
-        return [flag_rows.store_ability(peer, self._ability, able)]
+        table = self.by_key
+        return {key: table[key] for key in sorted(table) if low <= key <= high}

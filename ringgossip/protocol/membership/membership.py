@@ -586,7 +586,7 @@ class Membership:
         elif incarnation > standing.incarnation:
             out += self._states.hear(standing, (boot, incarnation, ALIVE), NOBODY, now)
             standing = self._table[key]
-        if digest == self._member_table.digest_with(meta):
+        if digest == self._member_table.digest:
             self._push_pull.agree(key)
         else:
             out += self._push_pull.differ(standing, now)

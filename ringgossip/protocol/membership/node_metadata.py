@@ -7,8 +7,8 @@ The packed form is a 64-byte Ed25519 signature followed by the msgpack array
      state, refuses, wants, disk free, abilities, host, zone]
 
 `refuses` holds refusal codes from `policy/eligibility.py`: one per kind in `FIRST_KINDS` order (empty if the
-kind is accepted), then `kind:code` for each other refused kind. `wants` lists kinds. Metadata in the older
-layout ends before `state`; such a member is ready, refuses nothing and wants its role's default kinds.
+kind is accepted), then `kind:code` for each other refused kind. `wants` lists kinds. The oldest layout
+ends before `state`; it is still read, so that such a member can be named when it is refused.
 `abilities`, `host` and `zone` are omitted from the end when empty.
 
 Fields appended by newer releases are ignored here but remain covered by the signature. One member's metadata
@@ -37,33 +37,17 @@ from ringgossip.protocol.membership.releases import is_too_old
 
 # --- abilities --------------------------------------------------------------------------------
 #
-# Abilities are feature flags in a member's metadata that list the newer messages it understands. A member
-# with no abilities, or whose metadata is unknown, is treated as release 0.1.0. Unknown abilities are kept
-# and ignored, because newer peers may rely on them.
+# Abilities are words in a member's metadata for what depends on its setup or its state. Unknown ones are kept
+# and ignored, because newer peers may rely on them. What every accepted release can do (`releases.py`) needs
+# no check.
 #
-# tokens           Supports token nodes. Other members would reject a token node's certificate and penalize
-#                  the peer that sent it, so they are sent nothing about token nodes or their records.
 # joined           Is a token node.
 # kind:<name>      Knows a kind that not every release has. Only such members are sent its records and
 #                  compare its catalog with ours.
-# folders          Supports versions that are whole folders. Only such members are sent their records.
-# jsonl            Supports games in JSON Lines. Only such members are sent their records.
-# ndjson           The same for JSON Lines that are named `.ndjson`, or in upper case.
 # files            Knows the built-in kind `files`. A program's own kind of that name is `kind:files`.
-# knocks           Dials back on request, to test whether we are reachable, and echoes datagrams.
 # compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
 # planes           Decodes chunks that are sent as byte planes (see `content/planes.py`).
-# runs             Accepts adjacent chunks as one body (see `content/runs.py`).
-# bridges          Relays between two members that cannot reach each other, and uses relays itself.
 # leaf             Uses relays, but does not act as one.
-# reports          Answers requests for a status report.
-# problems         Reads and writes the typed problems and the figures of a status report.
-# lifecycle        Supports expiry and older versions, and the related messages.
-# epochs           Accepts offers of the earlier versions of databases.
-# offloads         Keeps and repairs offloaded versions of every kind when their names are reused.
-# batches          Knows routine versions: requests and serves their records, and compares outlines.
-# backups          Keeps its backup copies current, also those for which the hash would not choose it.
-# extend           Accepts the orders that extend tokens.
 # leaving          Has begun a drain, so no node may rely on its copies.
 # newcomer         Has yet to learn what its cluster has, so its empty catalog proves nothing.
 # restored         The same, and it knows that the cluster is not new.
@@ -71,35 +55,22 @@ from ringgossip.protocol.membership.releases import is_too_old
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
 # https:<port>     Has an HTTPS port, which also accepts links.
 
-TOKENS = "tokens"
 JOINED = "joined"
-HEARS_KEYS = "keys"  # accepts the authority's order to rotate the gossip key
-# Ability: the node proves that it knows the cluster before the other side shows its certificate.
-SHOWS_ITSELF = "sni"
-KNOCKS = "knocks"
 COMPRESSION = "compression"
 PLANES = "planes"
-RUNS = "runs"
-REFERRALS = "referred"  # follows referrals to other holders of a chunk, and reports if they failed
-REPORTS = "reports"
-PROBLEMS = "problems"
-BRIDGES = "bridges"
 LEAF = "leaf"
-FOLDERS = "folders"
-JSONL = "jsonl"
-NDJSON = "ndjson"
-LIFECYCLE = "lifecycle"
-EPOCHS = "epochs"
-OFFLOADS = "offloads"
-BATCHES = "batches"
-BACKUPS = "backups"
-EXTENSIONS = "extend"
 LEAVING = "leaving"
 NEWCOMER = "newcomer"
 RESTORED = "restored"
 _KIND = "kind:"
 _HTTPS = "https:"
 _STREAMS = "streams:"
+# We never read these words, but a peer of 0.6.0 uses a feature only with members that announce it.
+_READ_BY_0_6 = (
+    "backups", "batches", "bridges", "epochs", "extend", "folders", "jsonl", "knocks", "lifecycle", "ndjson",
+    "offloads", "problems", "referred", "reports", "runs", "sni", "tokens",
+)  # fmt: skip
+_ENROLLED = "keys"  # Likewise: 0.6.0 sends a new gossip key only to these members.
 
 
 def our_abilities(
@@ -110,19 +81,7 @@ def our_abilities(
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
     peer.
     """
-    others = (
-        JOINED if joined else HEARS_KEYS,
-        REFERRALS,
-        EXTENSIONS,
-        PROBLEMS,
-        NDJSON,
-        OFFLOADS,
-        BATCHES,
-        BACKUPS,
-        RUNS,
-        f"{_STREAMS}{streams}",
-    )
-    words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)
+    words = (*_READ_BY_0_6, JOINED if joined else _ENROLLED, f"{_STREAMS}{streams}")
     optional: tuple[str, ...] = (COMPRESSION, PLANES) if can_compress() else ()
     optional += (FILES.name,) if has_files() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)
@@ -135,8 +94,8 @@ def https_port(abilities: Iterable[str]) -> int | None:
 
 
 def max_streams(abilities: Iterable[str]) -> int:
-    """Return a member's limit of bulk connections per peer, or 0 for older releases, which use one."""
-    return _number(abilities, _STREAMS) or 0
+    """Return a member's limit of bulk connections per peer."""
+    return _number(abilities, _STREAMS) or 1
 
 
 def _number(abilities: Iterable[str], prefix: str) -> int | None:
@@ -190,7 +149,6 @@ class NodeMetadata:
     fingerprint: int  # 64-bit hash of `packed`, used in the member-list digest
     joined: bool  # whether the member is a token node (it joined with a token)
     is_too_old: bool  # whether its release is refused: see `releases.py`
-    hears_of_joined: bool  # whether the member's release supports token nodes
 
     @property
     def age(self) -> tuple[int, bytes, int]:
@@ -278,7 +236,6 @@ def read_meta(packed: bytes) -> NodeMetadata:
         fingerprint=int.from_bytes(hash_tagged("ringgossip 1 member list", packed)[:8], "big"),
         joined=JOINED in facts.abilities,
         is_too_old=is_too_old(facts.software),
-        hears_of_joined=TOKENS in facts.abilities,
     )
 
 

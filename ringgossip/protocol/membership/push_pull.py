@@ -3,8 +3,7 @@
 Gossip delivers state updates, and missing node metadata is requested on demand. Full lists cost
 O(members), so they are compared only on joining, and when a peer's digest differs from ours for longer than
 gossip takes to converge. One side sends pages of states, and the other replies with what the first lacks. A
-page covers a whole key range, so each is answered independently. Token nodes are omitted for members that do
-not support them.
+page covers a whole key range, so each is answered independently.
 
 A "dead" update about a member that we consider alive, or only just began to suspect, is downgraded to
 "suspect" so that the member can refute it: the sender may have been on the other side of a partition that has
@@ -26,7 +25,6 @@ from ringgossip.protocol.membership.member_states import MemberStates, Origin, S
 from ringgossip.protocol.membership.member_table import (
     ALIVE,
     DEAD,
-    LEFT,
     SUSPECT,
     UPDATE_BYTES,
     MemberTable,
@@ -34,7 +32,7 @@ from ringgossip.protocol.membership.member_table import (
     Update,
     read_updates,
 )
-from ringgossip.protocol.membership.node_metadata import EXTENSIONS, NodeMetadata, read_meta
+from ringgossip.protocol.membership.node_metadata import NodeMetadata, read_meta
 from ringgossip.protocol.membership.routes import Routes, answer
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
@@ -75,9 +73,9 @@ class Difference:
     heard: list[Update] = field(default_factory=list)
 
 
-def pages(member_table: MemberTable, whole: bool, to: NodeMetadata | None) -> list[MembersPage]:
+def pages(member_table: MemberTable, whole: bool) -> list[MembersPage]:
     """Return our member list for a peer: one page if `whole` (for a link), else datagram-sized pages."""
-    listed = member_table.list_entries(LOWEST, HIGHEST, to)
+    listed = member_table.list_entries(LOWEST, HIGHEST)
     entries = [(key, standing.list_entry()) for key, standing in listed.items()]
     if whole:
         return [MembersPage(LOWEST, HIGHEST, b"".join(entry for _, entry in entries))]
@@ -92,10 +90,10 @@ def pages(member_table: MemberTable, whole: bool, to: NodeMetadata | None) -> li
     return found
 
 
-def compare(page: MembersPage, member_table: MemberTable, sender: NodeMetadata | None) -> Difference:
+def compare(page: MembersPage, member_table: MemberTable) -> Difference:
     """Find what the sender of a page lacks, and what we lack."""
     found = Difference()
-    ours = member_table.list_entries(page.low, page.high, sender)
+    ours = member_table.list_entries(page.low, page.high)
     for update in read_updates(page.states):
         key, boot, incarnation, state, tail = update
         version = int.from_bytes(tail, "big")
@@ -252,11 +250,6 @@ class PushPull:
                 # Reply to the accuser directly, even if we refuted before: it may have missed that.
                 return [answer(sender, source, Gossip(self._broadcaster.me.pack(), (), ()))]
             return []
-        if state == LEFT and standing.meta.joined and self._states.outlives_token(standing.meta.peer):
-            # An older release keeps concluding that this member has left, because it knows no extensions.
-            reporter = self._meta_of(sender)
-            if key != sender[:8] and (reporter is None or EXTENSIONS not in reporter.facts.abilities):
-                return []
         out = self._states.hear(standing, (boot, incarnation, state), accuser, now)
         return out + self.echo(standing)
 
@@ -290,13 +283,11 @@ class PushPull:
 
     def hear_wishes(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
         """Answer a request for metadata."""
-        requester = self._meta_of(sender)
-        hears = requester is not None and requester.hears_of_joined
         found: list[tuple[Standing, bool, bool]] = []
         for keys, with_certificate in ((message.known, False), (message.strangers, True)):
             for at in range(0, len(keys), 8):
                 standing = self._table.get(keys[at : at + 8])
-                if standing is not None and (hears or not standing.meta.joined):
+                if standing is not None:
                     found.append((standing, True, with_certificate))
         if isinstance(source, Address):
             del found[2 * _MAX_REQUEST_KEYS :]
@@ -377,27 +368,23 @@ class PushPull:
 
     def list_for(self, peer: PeerId) -> Out:
         """Send our whole list over the link to `peer`, which replies with any newer entries."""
-        return [Send(peer, page, LINK) for page in pages(self._member_table, True, self._meta_of(peer))]
-
-    def _meta_of(self, peer: PeerId) -> NodeMetadata | None:
-        standing = self._table.get(peer[:8])
-        return None if standing is None else standing.meta
+        return [Send(peer, page, LINK) for page in pages(self._member_table, True)]
 
     def knock(self, dialled: Out) -> Out:
         """Send our list by datagram to the seeds being dialled: handshakes are slow during a mass join."""
         if self._routes.by_link_alone:
             return []
         seeds = [item.address for item in dialled if isinstance(item, Dial)]
-        return [Send(address, page, DATAGRAM) for address in seeds for page in self._few_pages(None)]
+        return [Send(address, page, DATAGRAM) for address in seeds for page in self._few_pages()]
 
-    def _few_pages(self, to: NodeMetadata | None) -> list[MembersPage]:
+    def _few_pages(self) -> list[MembersPage]:
         """Return our list as datagram-sized pages, or no pages if it is too long."""
-        parts = pages(self._member_table, False, to)
+        parts = pages(self._member_table, False)
         return parts if len(parts) <= _MAX_PAGES else []
 
     def hear_page(self, message: MembersPage, sender: PeerId, source: Source, now: float) -> Out:
         """Compare a page of a peer's list with ours; send what it lacks and request what we lack."""
-        difference = compare(message, self._member_table, self._meta_of(sender))
+        difference = compare(message, self._member_table)
         out = self._hear_states(difference.heard, sender, source, now)
         better = difference.better
         crowded = self._broadcaster.unsent >= _STARTER_ENTRIES
@@ -437,7 +424,7 @@ class PushPull:
         key, peer = standing.meta.key, standing.meta.peer
         if key in self._routes.linked:
             return self.list_for(peer)
-        parts = self._few_pages(standing.meta)
+        parts = self._few_pages()
         address = self._routes.address(standing)
         if parts and address is not None:
             return [Send(address, page, DATAGRAM) for page in parts]

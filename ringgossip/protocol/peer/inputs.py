@@ -179,7 +179,7 @@ class PeerCore:
         """Take a wall-clock reading in Unix seconds, and check certificates and artifacts for expiry."""
         m = self.machines
         m.reports.count_traffic(now)
-        out = m.membership.clock_read(int(wall), now) + m.name_hiding.recheck(int(wall))
+        out = m.membership.clock_read(int(wall), now)
         out += m.clock.read(wall, now)
         m.remembered.clock_read(now)
         m.keep.tick(now)
@@ -496,8 +496,8 @@ class PeerCore:
             raise UsageError(f"this is a certificate of {order.name}, not a retirement order")
         return order, finish(m, on_certificates.arrived(m, order, now), now)
 
-    def new_gossip_key(self, order: bytes, now: float) -> tuple[list[str], list[Effect]]:
-        """Start a gossip key rotation; return the members that are too old to receive it, and effects.
+    def new_gossip_key(self, order: bytes, now: float) -> list[Effect]:
+        """Start a gossip key rotation.
 
         Raise `UsageError` if the order is not from our cluster's authority.
         """
@@ -506,7 +506,7 @@ class PeerCore:
             out = m.key_rotation.ordered(order, None, now)
         except PeerMisbehaved as error:
             raise UsageError(str(error)) from None
-        return m.too_old_for_keys(), finish(m, out, now)
+        return finish(m, out, now)
 
     def extend(self, order: bytes, now: float) -> tuple[Extension, list[Effect]]:
         """Apply and spread the authority's order to extend a token.

@@ -40,16 +40,8 @@ from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
 from ringgossip.protocol.explaining import Explainer
 from ringgossip.protocol.key_rotation import KeyRotation
-from ringgossip.protocol.membership.member_table import Rollout
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import (
-    EXTENSIONS,
-    FOLDERS,
-    HEARS_KEYS,
-    JSONL,
-    NDJSON,
-    SHOWS_ITSELF,
-    TOKENS,
     MemberFacts,
     kinds_of,
 )
@@ -133,7 +125,7 @@ class Machines:
 
         # The catalog, local copies, and per-artifact flags.
         self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
-        self.outline: Outline = Outline(catalog, lambda: self.audience.is_supported())
+        self.outline: Outline = Outline(catalog)
         self.inventory = inventory = Inventory(on_change=lambda *change: self.quotas.held(*change))
         self.flags = flags = PersistedFlags(restored.flags)
 
@@ -141,7 +133,6 @@ class Machines:
             signer=signer,
             flags=restored.flags,
             links=lambda: self.dialing.peers(),
-            supports=self.knows_extensions,
         )
 
         # Membership and policy. They depend on each other, so some callbacks are late-bound through `self`.
@@ -221,10 +212,8 @@ class Machines:
             budget=settings.rules.budget,
             spent=restored.spent,
             rate=settings.rules.bandwidth.send_bytes_per_second,
-            refers=rules.refers,
             reader_of=self._reader_on_link,
             accepts_planes=rules.accepts_planes,
-            accepts_runs=rules.accepts_runs,
             is_inside=rules.is_inside,
             is_outside=rules.is_outside,
             has_late_holders=lambda record: self.announcing.has_late_holders(record),
@@ -457,13 +446,12 @@ class Machines:
         )
 
     def _build_upkeep(self, context: Context, restored: Restored) -> None:
-        """Construct the machines that keep gossip keys, known members and rollouts across restarts."""
+        """Construct the machines that keep gossip keys and known members across restarts."""
         self.key_rotation = KeyRotation(
             signer=self.signer,
             kept=restored.keys,
             links=self.dialing.peers,
             hears=self._hears_keys,
-            deaf=self.too_old_for_keys,
             now=self.started_at,
         )
 
@@ -473,14 +461,6 @@ class Machines:
             wall=self.clock.wall,
             flags=restored.flags,
             now=self.started_at,
-        )
-
-        self.name_hiding = Rollout(
-            ability=SHOWS_ITSELF,
-            catalog=self.catalog,
-            members=self.membership.members,
-            flags=restored.flags,
-            extended=self.extensions.extended,
         )
 
     def _schedule(self) -> Schedule:
@@ -581,20 +561,9 @@ class Machines:
 
     def _hears_keys(self, peer: PeerId) -> bool:
         """Return whether a member may be sent a new gossip key. Token nodes use different keys."""
-        member, certificate = self.membership.member(peer), self.valid_certificate(peer)
-        enrolled = certificate is not None and certificate.grant is None
-        return enrolled and member is not None and HEARS_KEYS in member.facts.abilities
-
-    def too_old_for_keys(self) -> list[str]:
-        """Return the names of the live enrolled members that cannot receive a new gossip key."""
-        others = [peer for peer in self.membership.alive() if peer != self.me]
-        enrolled = [peer for peer in others if (one := self.catalog.certificate(peer)) and one.grant is None]
-        return [self.membership.name_of(peer) for peer in enrolled if not self._hears_keys(peer)]
-
-    def knows_extensions(self, peer: PeerId) -> bool:
-        """Return whether a member may be sent the orders that extend tokens."""
-        member = self.membership.member(peer)
-        return member is not None and EXTENSIONS in member.facts.abilities
+        certificate = self.valid_certificate(peer)
+        # Before its hello, a linked peer may still turn out to be too old.
+        return certificate is not None and certificate.grant is None and peer in self.membership.alive()
 
     def is_alive(self, peer: PeerId) -> bool:
         """Return whether a peer is a member that is neither suspected nor gone."""
@@ -626,8 +595,6 @@ class Machines:
 def _sets_known(abilities: frozenset[str], ours: tuple[str, ...]) -> list[str]:
     """Return the optional catalog sets, for our kinds, that a member with these abilities supports."""
     known = kinds_of(abilities)
-    joined = JOINED.values() if TOKENS in abilities else ()
     kinds = [kind for kind in ours if kind in known]
-    folders = map(folders_of, kinds) if FOLDERS in abilities else ()
-    jsonl = (set_ for set_, word in ((JSONL_GAMES, JSONL), (NDJSON_GAMES, NDJSON)) if word in abilities)
-    return [*joined, *(kind for kind in kinds if kind not in FIRST_KINDS), *folders, *jsonl]
+    added = (kind for kind in kinds if kind not in FIRST_KINDS)
+    return [*JOINED.values(), *added, *map(folders_of, kinds), JSONL_GAMES, NDJSON_GAMES]

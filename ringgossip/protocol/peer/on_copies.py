@@ -93,7 +93,7 @@ def _to_notify(
 ) -> tuple[list[PeerId], set[PeerId] | None]:
     """Return who hears at once of a change of our copy, and who within a second; None stands for all."""
     concerned = m.shared_storage.concerned(record)
-    if not is_routine or not m.audience.is_supported():
+    if not is_routine:
         return concerned, None
     if record.signer not in m.membership.alive():
         return concerned, None  # All members are working out which version has survived.

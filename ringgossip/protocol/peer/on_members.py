@@ -29,7 +29,7 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.survivors.members_changed(now)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.fetches.member_up(now)
-    _audience_changed(m, now)
+    m.announcing.check_now(now)
     return try_again(m, notice.peer, now) + access_changed(m, notice.peer, now)
 
 
@@ -43,7 +43,7 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.remembered.members_changed(now)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.discovery.member_down(now)
-    _audience_changed(m, now)
+    m.announcing.check_now(now)
     news = m.replica_map.send_all_deferred() + m.batches.member_down(notice.peer)
     return news + access_changed(m, notice.peer, now)
 
@@ -53,16 +53,11 @@ def metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
     m.rules.members_changed(now)
     m.overlay.metadata_changed()
     m.serving.limits_changed(notice.peer, now)
-    _audience_changed(m, now)
+    m.announcing.check_now(now)
     member = m.rules.candidate(notice.peer)
     is_draining = member is not None and member.leaving  # It is about to count on our copies.
     news = m.replica_map.send_deferred(notice.peer) if is_draining else []
     return news + access_changed(m, notice.peer, now)
-
-
-def _audience_changed(m: Machines, now: float) -> None:
-    m.announcing.check_now(now)
-    m.membership.catalog_changed()  # Whether heartbeats carry the outline depends on the members' releases.
 
 
 def access_changed(m: Machines, peer: PeerId, now: float) -> Out:

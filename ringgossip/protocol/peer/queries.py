@@ -7,16 +7,14 @@ state machine's own method, which has the signature and the documentation; addin
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.identity.member import MemberState
 from ringgossip.problems import Problem
-from ringgossip.protocol.bucket.key_holders import is_older_writer
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.newcomers import Contacts
 from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.lateness import Arrears
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import BRIDGES, LEAF, max_streams
+from ringgossip.protocol.membership.node_metadata import LEAF, max_streams
 from ringgossip.protocol.membership.releases import too_old
 from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
@@ -188,7 +186,7 @@ class Queries(MemberQueries):
         self.last_day = m.reports.last_day.hours
 
     def catalog_root(self) -> bytes:
-        """Return the digest of the sets that every release knows; `set_root` gives the others."""
+        """Return the digest of the sets that every catalog has; `set_root` gives the others."""
         return self._m.catalog.root
 
     def token_end(self, token: str) -> int:
@@ -199,11 +197,6 @@ class Queries(MemberQueries):
             if certificate.grant and certificate.grant.token == token
         )
         return next((self.extended(certificate).not_after for certificate in used), 0)
-
-    def too_old_for_extensions(self) -> list[str]:
-        """Return the names of the members, live or lost, whose release knows no token extensions."""
-        members = (member for member in self.members() if member.state is not MemberState.LEFT)
-        return [member.name for member in members if not self._m.knows_extensions(member.peer)]
 
     def contacts(self) -> Contacts:
         """Return from whom this node has learned what exists, since the start."""
@@ -221,11 +214,6 @@ class Queries(MemberQueries):
         """Return whether this node has had company, but has heard no member or bucket since its start."""
         contacts = self.contacts()
         return not (contacts.has_compared or contacts.has_read_bucket or self._m.remembered.is_empty())
-
-    def awaits_older_writer(self, record: Record) -> bool:
-        """Return whether the bucket lacks a version, and a member of an older release may upload it."""
-        has_older = any(is_older_writer(member.facts.abilities, record.kind) for member in self.members())
-        return has_older and not self._m.placement.in_bucket(record)
 
     def join_failed(self) -> bool:
         """Return whether every seed and every remembered member was dialled in vain."""
@@ -261,10 +249,6 @@ class Queries(MemberQueries):
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
         return offload.plan(self._m, key, copies, force)
-
-    def offload_warnings(self, record: Record, holders: list[str]) -> list[str]:
-        """Return what the user must know about the holders that verified an offloaded version."""
-        return offload.warnings(self._m, record, holders)
 
     def is_restorable(self, key: ArtifactKey) -> bool:
         """Return whether this is an expired artifact of ours, which a pin brings back from its file."""
@@ -314,23 +298,18 @@ class Queries(MemberQueries):
 
     # --- links and relays -------------------------------------------------------------------------
 
-    def hides_names(self) -> bool:
-        """Return whether to show our certificate only to peers that prove they know the cluster."""
-        return self._m.name_hiding.complete
-
     def dial_backs(self) -> list[Heard]:
         """Return the answers to the current dial-back test so far."""
         return self._m.reachability.heard
 
     def max_streams(self, peer: PeerId) -> int:
-        """Return a member's limit of bulk connections; 0 for an older release, or an unknown member."""
+        """Return a member's limit of bulk connections; 1 for an unknown member."""
         member = self.member(peer)
-        return 0 if member is None else max_streams(member.facts.abilities)
+        return 1 if member is None else max_streams(member.facts.abilities)
 
     def can_use_relay(self, peer: PeerId) -> bool:
-        """Return whether a member is alive and can use relays (see `wire/messages.py`)."""
-        member = self.member(peer)
-        return member is not None and member.state is MemberState.ALIVE and BRIDGES in member.facts.abilities
+        """Return whether a member is alive, and so can use relays (see `wire/messages.py`)."""
+        return self._m.is_alive(peer)
 
     def is_relay(self, peer: PeerId) -> bool:
         """Return whether a member is alive and acts as a relay for others."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from ringgossip.config.settings import PRIORITIES, Limit, peer_limit, provider_of
-from ringgossip.content.catalog import JSONL_GAMES, NDJSON_GAMES, OF_JOINED, Catalog, has_folders, kind_of
+from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import PushRefused, ReceivingChanged
 from ringgossip.filters import filters_of, with_filters
@@ -29,14 +29,8 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
-    FOLDERS,
-    JSONL,
     LEAVING,
-    NDJSON,
     PLANES,
-    REFERRALS,
-    RUNS,
-    TOKENS,
     MemberFacts,
     kinds_of,
     unknown_kinds,
@@ -132,7 +126,7 @@ class Rules:
         self._plans: dict[str, Plan] = {}  # cached replication plan per kind; cleared when `myself` changes
         self._asked: dict[ArtifactKey, tuple[int, str]] = {}
         self._gone: dict[PeerId, float] = {}  # lost member -> end of its grace period
-        self._candidates: dict[tuple[PeerId, str], tuple[Member, Candidate]] = {}  # cache of recent lookups
+        self._candidates: dict[PeerId, tuple[Member, Candidate]] = {}  # cache of recent lookups
         self._census: dict[str, Census] = {}
         # Cached censuses, computed as if this node were in no storage group.
         self._alone: dict[str, Census] = {}
@@ -267,22 +261,19 @@ class Rules:
 
     # --- other members ----------------------------------------------------------------------------
 
-    def candidate(self, peer: PeerId, set_: str = "") -> Candidate | None:
-        """Return a member as a `Candidate` built from its metadata, or None if it is unknown.
-
-        `set_` is the catalog set of the records in question, if not every release supports that set.
-        """
+    def candidate(self, peer: PeerId) -> Candidate | None:
+        """Return a member as a `Candidate` built from its metadata, or None if it is unknown."""
         member = self._member(peer)
         if member is None:
             return None
-        known = self._candidates.get((peer, set_))
+        known = self._candidates.get(peer)
         if known is None or known[0] is not member:
-            known = self._candidates[peer, set_] = member, self._read_meta(member, set_)
+            known = self._candidates[peer] = member, self._read_meta(member)
             if len(self._candidates) > _MAX_CANDIDATES:
                 del self._candidates[next(iter(self._candidates))]
         return known[1]
 
-    def _read_meta(self, member: Member, set_: str) -> Candidate:
+    def _read_meta(self, member: Member) -> Candidate:
         peer, facts = member.peer, member.facts
         disk = None
         if facts.disk_used is not None and facts.disk_free is not None:
@@ -302,7 +293,7 @@ class Rules:
             want=facts.wants,
             filters=filters_of(facts.abilities),
             reader=self.reader(peer),
-            refuses=dict(facts.refuses) | unknown_kinds(facts.abilities) | _unknown(set_, facts.abilities),
+            refuses=dict(facts.refuses) | unknown_kinds(facts.abilities),
             zone=facts.zone,
             leaving=LEAVING in facts.abilities,
         )
@@ -376,29 +367,28 @@ class Rules:
         """Decide again about every record, as soon as membership has settled."""
         self._scan, self._scan_at = None, max(now, self._settled_at)
 
-    def census(self, set_: str) -> Census:
+    def census(self, kind: str) -> Census:
         """Return the census for this kind or catalog set."""
-        census = self._census.get(set_)
+        census = self._census.get(kind)
         if census is None:
             peers = [*self._alive(), *self._gone]
-            members = [found for peer in peers if (found := self.candidate(peer, set_)) is not None]
-            kind = kind_of(set_)
-            census = self._census[set_] = Census(kind, members, self.settings.copies_of(kind))
+            members = [found for peer in peers if (found := self.candidate(peer)) is not None]
+            census = self._census[kind] = Census(kind, members, self.settings.copies_of(kind))
         return census
 
     def census_of(self, record: Record) -> Census:
         """Return the census for one version, which takes filters and read rights into account."""
-        return self.census(self.catalog.set_of(record)).narrowed(record)
+        return self.census(record.kind).narrowed(record)
 
-    def _census_alone(self, set_: str) -> Census:
+    def _census_alone(self, kind: str) -> Census:
         """Return the census as it would be if this node had no storage group."""
-        if (census := self._alone.get(set_)) is None:
-            usual = self.census(set_)
+        if (census := self._alone.get(kind)) is None:
+            usual = self.census(kind)
             members = [
                 replace(member, storage_group=None) if member.peer == self.me else member
                 for member in usual.members()
             ]
-            census = self._alone[set_] = Census(usual.kind, members, usual.copies)
+            census = self._alone[kind] = Census(usual.kind, members, usual.copies)
         return census
 
     def holders(self, record: Record) -> list[Candidate]:
@@ -426,16 +416,6 @@ class Rules:
         """Return whether this member decodes chunks that are sent as byte planes."""
         member = self._member(peer)
         return member is not None and PLANES in member.facts.abilities
-
-    def accepts_runs(self, peer: PeerId) -> bool:
-        """Return whether this member accepts adjacent chunks as one body."""
-        member = self._member(peer)
-        return member is not None and RUNS in member.facts.abilities
-
-    def refers(self, peer: PeerId) -> bool:
-        """Return whether this member follows referrals to other holders of a chunk."""
-        member = self._member(peer)
-        return member is not None and REFERRALS in member.facts.abilities
 
     # --- what we want -----------------------------------------------------------------------
 
@@ -494,10 +474,8 @@ class Rules:
         if isinstance(verdict, No) and verdict.code == "storage_group" and self._is_unreadable(record, asked):
             if asked:
                 return Wanted("asked", f"{self._name} asked for it, and cannot read it on its shared disk")
-            set_ = self.catalog.set_of(record)
-            verdict = (
-                self._census_alone(set_).narrowed(record).wanting(self.me, record.key.hash, record.origin)
-            )
+            census = self._census_alone(record.kind).narrowed(record)
+            verdict = census.wanting(self.me, record.key.hash, record.origin)
             if isinstance(verdict, Wanted):
                 return replace(verdict, sentence=f"{verdict.sentence}, and cannot read it on its shared disk")
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self.is_backup_copy(record):
@@ -691,17 +669,6 @@ class Rules:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return min(self._scan_at, *self._gone.values()) if self._gone else self._scan_at
-
-
-def _unknown(set_: str, abilities: frozenset[str]) -> dict[str, str]:
-    """Return {kind: code} if a member with these abilities does not support this catalog set."""
-    if has_folders(set_) and FOLDERS not in abilities:
-        return {kind_of(set_): "unknown_folders"}
-    if (set_ == JSONL_GAMES and JSONL not in abilities) or (set_ == NDJSON_GAMES and NDJSON not in abilities):
-        return {kind_of(set_): "unknown_jsonl"}
-    if set_ in OF_JOINED and TOKENS not in abilities:
-        return {kind_of(set_): "unknown_origin"}
-    return {}
 
 
 def _with_disk(facts: MemberFacts, disk: DiskUse | None) -> MemberFacts:

@@ -494,8 +494,6 @@ class Drain:
         """
         record, placement = item.record, self._placement
         found = placement.receivers(record)
-        if self._is_earlier(item):
-            found = [one for one in found if self._earlier.is_capable(one.peer, record)]
         staying = [one for one in found if not one.leaving]
         if not staying and (author := placement.last_resort(record)) is not None:
             return [author]

@@ -22,7 +22,6 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
-from ringgossip.protocol.membership.node_metadata import EPOCHS, OFFLOADS
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import rendezvous, selects, wanted_kinds
 from ringgossip.protocol.replicas.guard import Guard
@@ -65,11 +64,6 @@ class _Queue:
     @property
     def first(self) -> Record:
         return next(iter(self.records))
-
-
-def ability_to_keep(record: Record) -> str:
-    """Return the ability of the peers that keep and repair this version after its name was reused."""
-    return EPOCHS if _is_database(record) else OFFLOADS
 
 
 def _version(record: Record) -> str:
@@ -148,11 +142,6 @@ class EarlierVersions:
             if record.sequence > self._history.ended_at(newest)
         ]
 
-    def is_capable(self, peer: PeerId, record: Record) -> bool:
-        """Return whether a member accepts offers of this version when it is not the newest."""
-        member = self._membership.member(peer)
-        return member is not None and ability_to_keep(record) in member.facts.abilities
-
     def _places(self, record: Record) -> dict[object, None]:
         """Return the other failure domains that have the games of a version."""
         answers = self._answers.get(entry_of(record), _Answers())
@@ -173,7 +162,7 @@ class EarlierVersions:
         found = [
             node
             for node in self._placement.receivers(newest)
-            if self.is_capable(node.peer, record) and not self._replica_map.has_copy(node.peer, record)
+            if not self._replica_map.has_copy(node.peer, record)
             if node.peer not in answers.covered and node.place not in places
             if now >= answers.declined.get((node.peer, True), now)
         ]
@@ -259,9 +248,9 @@ class EarlierVersions:
         return self._unsent.say(author, Records((record.packed,)))
 
     def _is_responsible_for(self, record: Record) -> bool:
-        """Return whether we have the lowest id among the living holders that can offer a version."""
+        """Return whether we have the lowest id among the living holders of a version."""
         holders = self._placement.living(self._replica_map.holders(record))
-        return all(self._me <= peer for peer in holders if self.is_capable(peer, record))
+        return all(self._me <= peer for peer in holders)
 
     def _shortage(self, record: Record) -> list[Short]:
         places = self._places(record)

@@ -25,8 +25,6 @@ from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
-from ringgossip.protocol.membership.node_metadata import BACKUPS
-from ringgossip.protocol.policy.wanting import selects
 from ringgossip.protocol.replicas.guard import Guard
 
 MIN_BYTES: Final = 2**20  # A smaller predecessor is not worth another artifact.
@@ -207,10 +205,6 @@ class Extraction:
             return failure.reason
         if not self._may_publish(record.kind, extract_name(record)):
             return f"this node may not publish its deleted rows as {extract_name(record)}"
-        for member in filter(None, map(self._rules.candidate, self._context.membership.alive())):
-            # Extracts came with the same release as this ability.
-            if selects(member, record) and not self._context.placement.has_ability(member.peer, BACKUPS):
-                return f"{member.name} needs an upgrade, or it would deliver the deleted games again"
         return ""
 
     def _was_unfinished(self, record: Record, failure: _Failure) -> bool:

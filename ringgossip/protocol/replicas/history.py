@@ -5,8 +5,7 @@ but only by key hash, sequence and root; a download needs the signed record. Thi
 that its catalog replaced, and requests the others with `VersionsWanted`. The reply is an ordinary `Records`
 message, verified like any other. An older record never enters the catalog or a digest.
 
-- Holders are queried first, then other linked peers, which may have seen the record: peers without the
-  `LIFECYCLE` ability serve older content, but cannot be queried.
+- Holders are queried first, then other linked peers, which may have seen the record.
 - History ends at the last withdrawal or expiry of an artifact, but not because its file was renamed.
   After a mirror has ended a name, its history lasts until the name is used again.
 - Nothing happens here unless a caller requests it, so an idle peer pays only for the bounded cache.
@@ -31,7 +30,6 @@ from ringgossip.protocol.core import (
     Send,
     WantChanged,
 )
-from ringgossip.protocol.membership.node_metadata import LIFECYCLE
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
 
@@ -218,17 +216,13 @@ class History:
 
     def _peers_to_query(self, holders: list[PeerId], query: _Query) -> list[PeerId]:
         """Return who may know a version's record: its linked holders, its other holders, other neighbours."""
-        capable = [peer for peer in holders if self._answers_queries(peer)]
-        capable.sort(key=lambda peer: not self._dialing.linked(peer))
-        others = (peer for peer in self._dialing.peers() if self._answers_queries(peer))
-        fresh = [peer for peer in dict.fromkeys((*capable, *others)) if peer not in query.queried]
+        holders = sorted(holders, key=lambda peer: not self._dialing.linked(peer))
+        fresh = [
+            peer for peer in dict.fromkeys((*holders, *self._dialing.peers())) if peer not in query.queried
+        ]
         # Once all peers were queried, retry only holders: their reply may have been lost with a link,
         # whereas silence from another peer means that it lacks the record.
-        return fresh or capable
-
-    def _answers_queries(self, peer: PeerId) -> bool:
-        member = self._membership.member(peer)
-        return member is not None and LIFECYCLE in member.facts.abilities
+        return fresh or holders
 
     def answer(self, message: VersionsWanted, sender: PeerId) -> Out:
         """Reply with those of the requested records that we know."""

@@ -21,7 +21,6 @@ from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import NEVER, Draw, Out
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import BACKUPS
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import Incumbents, is_spot, selects
@@ -140,7 +139,7 @@ class Placement:
     def _stand_ins_for_games(self, record: Record) -> dict[PeerId, StandIn]:
         """A later version may lack games, so its holder gets our record to compare it with.
 
-        Holders before 0.6.0 ignore that. For them we name a version whose record shows that it has our games.
+        If a known record already shows that its version has our games, we name that version.
         """
         known = (record, self._catalog.get(record.key) or record, *self._older(record.key))
         same_or_newer = (later for later in known if later.sequence >= record.sequence)
@@ -163,16 +162,7 @@ class Placement:
         held = self._replica_map.latest_held(record.key.hash)
         if ours := self.held_sequence(record.key):
             held[self._me] = ours
-        return tuple(
-            (peer, sequence)
-            for peer, sequence in held.items()
-            if sequence >= record.sequence or self.has_ability(peer, BACKUPS)
-        )
-
-    def has_ability(self, peer: PeerId, ability: str) -> bool:
-        """Return whether a member's release has an ability."""
-        member = self._membership.member(peer)
-        return member is not None and ability in member.facts.abilities
+        return tuple(held.items())
 
     def held_sequence(self, key: ArtifactKey) -> int:
         """Return the sequence of the newest version held here; 0 if there is none."""
@@ -385,10 +375,10 @@ class Placement:
 
     def receivers(self, record: Record) -> list[Candidate]:
         """Return the live peers that we may push this version to, whether or not they already hold it."""
-        me, set_ = self._rules.myself(), self._rules.catalog.set_of(record)
+        me = self._rules.myself()
         found, archived = [], not self.draining and self.is_archived(record)
         for peer in self._membership.alive():
-            candidate = None if peer == self._me else self._rules.candidate(peer, set_)
+            candidate = None if peer == self._me else self._rules.candidate(peer)
             if candidate is None or candidate.name == record.origin:
                 continue
             if archived and is_spot(candidate, record.kind):
@@ -403,10 +393,7 @@ class Placement:
         author = self._origin(record)
         if author is None or not record.life.offloaded or not self.staying([author.peer]):
             return None
-        is_able = self.has_ability(author.peer, BACKUPS) and may_push(
-            self._rules.myself(), author, record.kind
-        )
-        return author if is_able else None
+        return author if may_push(self._rules.myself(), author, record.kind) else None
 
     def offer_to_spots(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the chosen spots that repair skips, because a caller waits for `copies`."""

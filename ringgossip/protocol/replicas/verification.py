@@ -1,7 +1,6 @@
 """Have other members hash their copy of a version now, before its author deletes the original.
 
 A plain pledge checks only a file's size and mtime. A verification reads every byte, and ends with a pledge.
-Only members with the `LIFECYCLE` ability support the request.
 """
 
 from dataclasses import dataclass, field
@@ -11,9 +10,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out, VerifyCopy
-from ringgossip.protocol.membership.node_metadata import LIFECYCLE
 from ringgossip.protocol.policy.eligibility import Candidate, may_push
-from ringgossip.protocol.replicas.earlier import ability_to_keep
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.wire.messages import Verified, VerifyWanted
@@ -55,17 +52,17 @@ class Verification:
     # --- the requester --------------------------------------------------------------------------
 
     def eligible(self, kind: str, record: Record | None = None) -> list[Candidate]:
-        """Return the staying, lasting members that can verify, and hold or may take a copy."""
+        """Return the staying, lasting members that hold or may take a copy."""
         me = self._rules.myself()
         found = []
         for candidate in self._placement.staying(self._membership.alive()):
             peer = candidate.peer
-            if (member := self._membership.member(peer)) is None or candidate.ephemeral:
+            if candidate.ephemeral:
                 continue
             holds = record is not None and self._replica_map.has_copy(peer, record)
             reader = candidate.reader
             reads = reader is None or (reader.may_read(*record.key) if record else reader.may_read_kind(kind))
-            if LIFECYCLE in member.facts.abilities and (holds or (reads and may_push(me, candidate, kind))):
+            if holds or (reads and may_push(me, candidate, kind)):
                 found.append(candidate)
         return found
 
@@ -73,11 +70,6 @@ class Verification:
         """Return one member for each disk on which the version was verified and still is."""
         by_disk = {node.place: node for node in self._holders(check) if check.answers.get(node.peer)}
         return list(by_disk.values())
-
-    def will_keep(self, peer: PeerId, record: Record) -> bool:
-        """Return whether a member's release keeps and repairs an offloaded version whose name is reused."""
-        member = self._membership.member(peer)
-        return member is not None and ability_to_keep(record) in member.facts.abilities
 
     def _holders(self, check: Check) -> list[Candidate]:
         record = check.record
@@ -109,10 +101,10 @@ class Verification:
             check.offer_at = now + _REPEAT
         return out
 
-    def _rank(self, peer: PeerId, check: Check) -> tuple[bool, bool, bool]:
-        """Sort holders: those that never refused first, then those already asked, then newer releases."""
+    def _rank(self, peer: PeerId, check: Check) -> tuple[bool, bool]:
+        """Sort holders: those that never refused first, then those already asked."""
         has_refused = check.answers.get(peer) is False
-        return has_refused, peer not in check.asked, not self.will_keep(peer, check.record)
+        return has_refused, peer not in check.asked
 
     def _offer(self, check: Check, count: int) -> Out:
         eligible = {node.peer: None for node in self.eligible(check.record.kind, check.record)}

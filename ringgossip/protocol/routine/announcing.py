@@ -91,7 +91,7 @@ class Announcing:
             return False
         if self._rules.plan(record.kind).everyone:
             return False  # The user chose `strategy: broadcast`.
-        return self._audience.is_supported() and self._can_rely_on_audience(record)
+        return self._can_rely_on_audience(record)
 
     def _can_rely_on_audience(self, record: Record) -> bool:
         if self._rules.is_leaving or self._placement.draining:

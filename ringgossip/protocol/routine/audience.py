@@ -10,7 +10,6 @@ from typing import NamedTuple
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.membership.node_metadata import BATCHES
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import Census, first_match, wanted_kinds
 
@@ -23,7 +22,6 @@ class _Roster(NamedTuple):
     takers: list[PeerId]  # They want the whole kind.
     selective: list[Candidate]  # They want what their filters match.
     leaving: list[PeerId]
-    is_supported: bool
 
 
 class Audience:
@@ -34,10 +32,6 @@ class Audience:
         self._membership = context.membership
         self._rules = context.rules
         self._rosters: dict[str, _Roster] = {}
-
-    def is_supported(self) -> bool:
-        """Return whether all members know routine versions. One that does not would walk at every probe."""
-        return self._roster("games").is_supported
 
     def hub(self, kind: str) -> PeerId:
         """Return the living member that collects the routine records of a kind; it may be this node."""
@@ -75,14 +69,8 @@ class Audience:
                 takers=[member.peer for member in knowing if kind in wanted_kinds(member)],
                 selective=[member for member in knowing if _is_selective(member, kind)],
                 leaving=[member.peer for member in knowing if member.leaving],
-                is_supported=all(self.takes_batches(member.peer) for member in census.members()),
             )
         return roster
-
-    def takes_batches(self, peer: PeerId) -> bool:
-        """Return whether a member's release knows routine versions."""
-        member = self._membership.member(peer)
-        return member is not None and BATCHES in member.facts.abilities
 
 
 def _knows(member: Candidate, kind: str) -> bool:

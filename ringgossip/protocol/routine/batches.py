@@ -129,7 +129,7 @@ class Batches:
     def _may_be_outdated(self, record: Record) -> bool:
         if not KINDS[record.kind].live or record.signer not in self._membership.alive():
             return False
-        return self._audience.is_supported() and not self._audience.includes_us(record)
+        return not self._audience.includes_us(record)
 
     # --- serving ----------------------------------------------------------------------------------
 
@@ -150,8 +150,6 @@ class Batches:
         return [peer for peer, until in self._followers.items() if now < until]
 
     def _send(self, peer: PeerId, records: Iterable[Record]) -> Out:
-        if not self._audience.takes_batches(peer):
-            return []  # With such a member, anti-entropy compares exact roots.
         packed = [
             record.packed
             for record in records
@@ -215,7 +213,7 @@ class Batches:
             return []
         hubs = [hub for hub in map(self._audience.hub, self._outline.kinds()) if hub != self._me]
         peers = list(filter(self._dialing.linked, hubs))
-        neighbours = list(filter(self._audience.takes_batches, self._dialing.peers()))
+        neighbours = self._dialing.peers()
         if len(peers) < len(hubs) and neighbours:
             peers.append(neighbours[int(self._rng.random() * len(neighbours))])
             self._round_at = now + self._settings.interval / _NEIGHBOUR_ROUNDS

@@ -9,7 +9,6 @@ Only listed records count, because peers move the others to the archive at diffe
 still compares exact roots on each new link and periodically, which finds whatever the outline hides.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -33,10 +32,8 @@ class _Anchors:
 class Outline:
     """Keeps the outline of a catalog up to date. It has no timers and no effects."""
 
-    def __init__(self, catalog: Catalog, is_supported: Callable[[], bool] = lambda: False) -> None:
-        """`is_supported` returns whether all members compare outlines."""
+    def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._is_supported = is_supported
         self._sets: dict[str, _Anchors] = {}
 
     def update(self, record: Record) -> None:
@@ -59,18 +56,18 @@ class Outline:
 
     def is_in_use(self) -> bool:
         """Return whether there can be routine versions. If not, all roots are exact."""
-        return bool(self._sets) and self._is_supported()
+        return bool(self._sets)
 
     def root(self) -> bytes:
         """Return the counterpart of `Catalog.root`."""
-        if self._sets.keys().isdisjoint(SETS) or not self.is_in_use():
+        if self._sets.keys().isdisjoint(SETS):
             return self._catalog.root
         return hash_tagged(_CONTEXT, *map(self.set_root, SETS))[:ROOT_WIRE_BYTES]
 
     def set_root(self, set_: str) -> bytes:
         """Return the counterpart of `Catalog.added_root`."""
         digest = self._catalog.digest(set_)
-        if set_ not in self._sets or not self.is_in_use():
+        if set_ not in self._sets:
             return digest.root
         return hash_tagged(_CONTEXT, len(digest).to_bytes(8), self._sets[set_].xor.to_bytes(8))[
             :ROOT_WIRE_BYTES

@@ -337,8 +337,6 @@ class Mirror:
         newest = None if line is None else self._finished(settling, line.newest)
         if newest is None or not is_equivalent(newest, record):
             return Standing.NO_SUCCESSOR
-        if self._query.awaits_older_writer(newest):
-            return Standing.NO_SUCCESSOR  # It knows no kin, so it would store the end before the successor.
         copied = last_copied.get(line, record)  # Rotation may be faster than the link.
         if position(copied) > position(record) and is_equivalent(copied, record):
             return Standing.REPLACED

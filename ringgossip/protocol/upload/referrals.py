@@ -58,19 +58,16 @@ def _may_redirect(spread: _Spread, wanted: Wanted, chunks: int) -> bool:
 class Referrals:
     """Tracks which chunks were recently sent to which peers, and decides on redirects.
 
-    `understands` returns whether a peer supports redirects. `is_inside` and `is_outside` return whether a
-    peer is in our zone, or in another.
+    `is_inside` and `is_outside` return whether a peer is in our zone, or in another.
     """
 
     def __init__(
         self,
         *,
-        understands: Callable[[PeerId], bool],
         linked: Callable[[PeerId], bool],
         is_inside: Callable[[PeerId], bool],
         is_outside: Callable[[PeerId], bool],
     ) -> None:
-        self._understands = understands
         self._linked = linked
         self._is_inside = is_inside
         self._is_outside = is_outside
@@ -101,7 +98,7 @@ class Referrals:
             return [], []
         first = wanted.index
         copies = 1 if self._is_outside(peer) or spread.is_exported else COPIES
-        if not self._is_spent(spread.given.get(first, ()), peer, copies) or not self._understands(peer):
+        if not self._is_spent(spread.given.get(first, ()), peer, copies):
             return [], []
         # Also redirect the most recently sent chunks: they are the rarest, so the peer would request them
         # next. Skip those that we sent to this peer, which may still be in flight.

@@ -162,10 +162,8 @@ class Serving:
         budget: Budget | None = None,
         spent: Spent | None = None,
         rate: float | None = None,
-        refers: Callable[[PeerId], bool] = lambda peer: False,
         reader_of: Callable[[PeerId], Reader | None] = lambda peer: None,
         accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
-        accepts_runs: Callable[[PeerId], bool] = lambda peer: False,
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
         is_outside: Callable[[PeerId], bool] = lambda peer: False,
         has_late_holders: Callable[[Record], bool] = lambda record: False,
@@ -173,9 +171,8 @@ class Serving:
     ) -> None:
         """`rate` limits all sending, in bytes per second.
 
-        `refers(peer)` returns whether a peer supports being redirected to other holders.
         `reader_of(peer)` returns what a peer may read; None means everything.
-        `accepts_planes(peer)` and `accepts_runs(peer)` return whether a peer has that ability.
+        `accepts_planes(peer)` returns whether a peer has that ability.
         `is_inside(peer)` and `is_outside(peer)` return whether a peer is in our zone, or in another.
         """
         self._settings = settings
@@ -184,7 +181,6 @@ class Serving:
         self._reader_of = reader_of
         self._has_late_holders = has_late_holders
         self._accepts_planes = accepts_planes
-        self._accepts_runs = accepts_runs
         self._lag = lag or Lag()
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or Spent())
@@ -197,7 +193,6 @@ class Serving:
         self._abroad: dict[PeerId, Requester] = {}  # requesters in other zones with granted chunks
         self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
         self._referrals = Referrals(
-            understands=refers,
             linked=self._requesters.__contains__,
             is_inside=is_inside,
             is_outside=is_outside,
@@ -479,7 +474,7 @@ class Serving:
 
     def _take_run(self, requester: Requester, first: Wanted, chunk_size: int) -> list[Wanted]:
         """Return an uncompressed chunk, and the queued chunks that go with it."""
-        if chunk_size > _MAX_CHUNK_IN_RUN or not first.may_join_run or not self._accepts_runs(requester.peer):
+        if chunk_size > _MAX_CHUNK_IN_RUN or not first.may_join_run:
             return [first]
         key = requester.peer, first.request, first.index
         fitting = min(self._run_bytes(requester) // chunk_size, _MAX_RUN_CHUNKS)

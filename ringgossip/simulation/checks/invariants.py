@@ -391,11 +391,11 @@ def _catalogs(nodes: list[Node]) -> list[str]:
     sets: dict[str, dict[bytes, list[Node]]] = {}
     for node, query in queries_of(nodes).items():
         sets.setdefault("", {}).setdefault(query.catalog_root(), []).append(node)
-        folders = [folders_of(kind) for kind in query.kinds] if node.signer.knows_tokens else []
+        folders = [folders_of(kind) for kind in query.kinds]
         # Added kinds and folder kinds are compared only among the peers that know them.
         for kind in (*query.kinds[len(FIRST_KINDS) :], *folders):
             sets.setdefault(kind, {}).setdefault(query.set_root(kind), []).append(node)
-        for set_ in JOINED.values() if node.signer.knows_tokens else ():
+        for set_ in JOINED.values():
             sets.setdefault(set_, {}).setdefault(query.set_root(set_), []).append(node)
     differing = [list(roots.values()) for roots in sets.values() if len(roots) > 1]
     return [f"L1: catalogs differ: {_missing(alike)}" for alike in differing]
@@ -487,10 +487,9 @@ def place_problems(world: Cluster) -> list[str]:
 
 
 def view_problems(world: Cluster) -> list[str]:
-    """Check L2: each peer sees exactly the running members (older versions do not see token nodes)."""
+    """Check L2: each peer sees exactly the running members."""
     nodes = running(world)
-    everybody = sorted(node.name for node in nodes)
-    enrolled = sorted(node.name for node in nodes if node.certificate.grant is None)
+    names = sorted(node.name for node in nodes)
     found = []
     judged: dict[bytes, bool] = {}
     for node, query in queries_of(nodes).items():
@@ -498,7 +497,6 @@ def view_problems(world: Cluster) -> list[str]:
         digest = query.member_digest()
         if judged.get(digest):
             continue
-        names = everybody if node.signer.knows_tokens else enrolled
         seen = sorted(member.name for member in query.members() if member.state is MemberState.ALIVE)
         judged[digest] = seen == names
         if seen != names:

@@ -27,21 +27,11 @@ from ringgossip.simulation.net.tcp import MAX_WINDOW, MSS, Connections, Sender
 from ringgossip.wire.codec import HEADER_BYTES, encode
 from ringgossip.wire.messages import (
     MAX_DATAGRAM_PLAINTEXT,
-    CancelChunks,
-    HaveMore,
     Message,
-    Nack,
-    NewsKnown,
-    Placed,
-    PlaceWanted,
-    SetRoots,
 )
 from ringgossip.wire.seal import OVERHEAD_BYTES
 
 # --- peers of another version ---------------------------------------------------------------------
-
-# Messages that are only optimisations, so an older peer may lack them.
-_OPTIONAL_MESSAGES = frozenset({NewsKnown, Nack, HaveMore, CancelChunks, PlaceWanted, Placed, SetRoots})
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +39,6 @@ class Dialect:
     """How a software version's messages differ from the current ones."""
 
     name: str
-    lacks: frozenset[type[Message]] = frozenset()
     more_fields: bool = False
 
     def spoken(self, packed: bytes) -> bytes:
@@ -64,7 +53,7 @@ class Dialect:
 CURRENT = Dialect("current")
 DIALECTS: dict[str, Dialect] = {
     "current": CURRENT,
-    "older": Dialect("older", lacks=_OPTIONAL_MESSAGES),
+    "older": Dialect("older"),  # 0.6.0, the oldest release that may join, has the same messages.
     "newer": Dialect("newer", more_fields=True),
 }
 

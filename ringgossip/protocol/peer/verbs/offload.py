@@ -6,7 +6,7 @@ answer is the permission to delete the file.
 
 from typing import Final
 
-from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
+from ringgossip.content.record import NO_LIFE, ArtifactKey, Life
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
@@ -36,7 +36,7 @@ def plan(m: Machines, key: ArtifactKey, copies: int, force: bool) -> list[str]:
     if disks < copies:
         raise OperationFailed(
             f"{key.text} is not offloaded: it needs {copies} lasting nodes with separate disks, and {disks} "
-            f"can take {key.kind} now (not drained ones, nor 0.2.0 and older); start more, or lower --copies"
+            f"can take {key.kind} now (not drained ones); start more, or lower --copies"
         )
     return sorted([node.name for node in eligible] + [BUCKET_NAME] * bucket)
 
@@ -75,17 +75,6 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             yield Pause(out, min(deadline, now + _RESEND))
     finally:
         m.verification.end(check)
-
-
-def warnings(m: Machines, record: Record, holders: list[str]) -> list[str]:
-    """Return a warning if the holders or the bucket's writers may lose a version whose name is reused."""
-    peers = list(filter(None, map(m.membership.peer_named, holders)))
-    peers += m.placement.bucket.key_holders.writers() if BUCKET_NAME in holders else []
-    older = sorted({m.membership.name_of(one) for one in peers if not m.verification.will_keep(one, record)})
-    text = (
-        f"the older release on {', '.join(older)} may lose this version if you reuse its name: upgrade first"
-    )
-    return [text] if older else []
 
 
 def _require_lasting(
