@@ -191,6 +191,15 @@ class ArtifactRejected(Event):
 
 
 @frozen
+class ProtectionDropped(Event):
+    """Our record of a version had no room for something that protects data; `reason` says what."""
+
+    artifact: str
+    sequence: int
+    reason: str
+
+
+@frozen
 class ArtifactShrank(Event):
     """A new version may lack data that its predecessor has, so the predecessor was kept as `kept_as`."""
 

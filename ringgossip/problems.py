@@ -73,6 +73,7 @@ CODES: Final = {
     "replica_written": WARNING,
     "journals_shared": WARNING,
     "disk_filling": WARNING,
+    "protection_dropped": WARNING,
     "names_running_out": WARNING,
     "https_port_closed": WARNING,
     "status_port_open": WARNING,

@@ -22,7 +22,7 @@ import struct
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
@@ -237,6 +237,92 @@ def _life(fields: tuple[Any, ...]) -> Life:
     return life if 1 <= life.versions <= MAX_VERSIONS else NO_LIFE
 
 
+class _Protection(NamedTuple):
+    """Fields of `Life` that are kept or dropped together, and what the user loses without them."""
+
+    fields: tuple[str, ...]
+    loss: str
+
+
+_TIMES: Final = _Protection(
+    ("published_at", "modified_ns", "since", "preexisting"), "an old file or a withdrawn version may count"
+)
+# The most important first: those without which data is deleted, then those that keep a save whole.
+_PROTECTIONS: Final = (
+    _Protection(("last_offloaded", "has_offloaded_games"), "its offloaded versions may expire or be retired"),
+    _Protection(("deleted_games", "deleted_since"), "holders may not keep its deleted games"),
+    _Protection(("undoable",), "holders keep no step back for `rollback`"),
+    _Protection(("resumed_from", "resumed_at"), "a restore of its author may replace later data"),
+    _Protection(
+        ("resumed_from", "resumed_at", "earlier_runs"), "a restore before a restart may go unnoticed"
+    ),
+    _Protection(("went_back_from", "went_back_at"), "the model that an older file replaced is not kept"),
+    _Protection(("folder_length",), "the files of its checkpoint may end one by one"),
+    _Protection(("parts",), "a checkpoint that lacks files may replace it"),
+    _Protection(("partners",), "it may be delivered without the files that were saved with it"),
+    _Protection(("lifetime_from",), "a rule may change its lifetime"),
+    _Protection(("series",), "it is not marked as one of a series"),
+    _Protection(("position",), "it may take another place in its series"),
+    _Protection(("modified_ns",), "its file's time is unknown"),
+)
+
+
+def _taken(life: Life, source: Life, protection: _Protection) -> Life:
+    """Return `life` with the values that `source` has for a protection."""
+    return life._replace(**{name: getattr(source, name) for name in protection.fields})
+
+
+def _without_extras(life: Life, runs: int = 1) -> Life:
+    """Return `life` without what protects nothing, but with up to `runs` of its earlier runs.
+
+    The anchor only saves messages. One earlier run is enough: holders keep every version from before the
+    oldest run that a record names (`Descent.UNKNOWN`).
+    """
+    return life._replace(anchor=0, earlier_runs=life.earlier_runs[: runs * _RUN.size])
+
+
+def _terms(life: Life, withdrawn: bool) -> Life:
+    """Return what no record drops: without it, peers would disagree on when the artifact ends."""
+    terms = life._replace(anchor=0)
+    for protection in _PROTECTIONS:
+        terms = _taken(terms, NO_LIFE, protection)
+    return terms._replace(
+        series=life.series if life.newest or life.cutoff else 0,
+        position=life.position if life.newest else 0,
+        modified_ns=life.modified_ns if life.newest or not withdrawn else 0,
+    )
+
+
+def _fitted(life: Life, withdrawn: bool, fits: Callable[[Life], bool]) -> Life:
+    """Return as much of `life` as fits, rather than refuse a name and metadata that an earlier release took.
+
+    If not even the terms fit, they are returned all the same, and the record is refused.
+    """
+    if fits(life):
+        return life
+    for runs in range(_MAX_EARLIER_RUNS, 0, -1):
+        if fits(lean := _without_extras(life, runs)):
+            return lean
+    kept = _terms(life, withdrawn)
+    if not fits(kept):
+        return NO_LIFE if _taken(kept, NO_LIFE, _TIMES) == NO_LIFE else kept
+    for protection in _PROTECTIONS:
+        if fits(more := _taken(kept, lean, protection)):
+            kept = more
+    return kept
+
+
+def dropped_protections(wanted: Life, signed: Life) -> list[str]:
+    """Return what the user loses because a record had room only for `signed`, the worst first."""
+    wanted, signed = _without_extras(wanted), _without_extras(signed)
+    losses = []
+    for protection in (*_PROTECTIONS, _TIMES):
+        if (restored := _taken(signed, wanted, protection)) != signed:
+            losses.append(protection.loss)
+            signed = restored
+    return losses
+
+
 @lru_cache(maxsize=256)  # Receiving and delivering one version asks for it six times.
 def _life_of(body: bytes) -> Life:
     return _life(msgpack.unpackb(body, use_list=False, strict_map_key=False))
@@ -359,6 +445,9 @@ def make_record(
 
     `sign` returns the 64-byte Ed25519 signature by the key of `signer`. `above` is a record with the same
     sequence that the new one must replace, even on peers that break the tie by the smaller hash.
+
+    A long name with much metadata may leave no room for all of `life`. The caller must then report
+    `dropped_protections`.
     """
     for label, value in metadata.items():
         if not isinstance(label, str) or not isinstance(value, str | int | float | bool | None):
@@ -368,39 +457,8 @@ def make_record(
         fields: tuple[Any, ...] = (
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
-        extended = (*fields, withdrawn, _encoded(life))
-        if _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
-            # Drop these rather than refuse what fitted in 0.5.0.
-            life = life._replace(parts=b"", folder_length=0, has_offloaded_games=False)
-            life = life._replace(deleted_games=0, deleted_since=0, partners=b"")
-            life = life._replace(went_back_from=0, went_back_at=0)
-            extended = (*fields, withdrawn, _encoded(life))
-        if life.anchor and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
-            life = life._replace(anchor=0)  # It only saves messages.
-            extended = (*fields, withdrawn, _encoded(life))
-        if life.undoable and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
-            life = life._replace(undoable=False)  # rather than refuse a name that fitted in 0.5.0
-            extended = (*fields, withdrawn, _encoded(life))
-        while life.earlier_runs and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
-            life = life._replace(earlier_runs=life.earlier_runs[: -_RUN.size])
-            extended = (*fields, withdrawn, _encoded(life))
-        if _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
-            # Drop these rather than refuse a name and metadata that fitted in 0.4.0.
-            life = life._replace(lifetime_from=0, resumed_from=0, resumed_at=0, last_offloaded=0)
-            if not life.newest:
-                life = life._replace(position=0, modified_ns=0 if withdrawn else life.modified_ns)
-            extended = (*fields, withdrawn, _encoded(life))
-        if (
-            life.series
-            and not (life.newest or life.cutoff)
-            and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES
-        ):
-            life = life._replace(series=0)  # rather than refuse a name and metadata that fitted in 0.3.0
-            extended = (*fields, withdrawn, _encoded(life))
-        # Drop the timestamps rather than refuse a name and metadata that fitted in 0.2.0.
-        only_times = life._replace(published_at=0, modified_ns=0, since=0, preexisting=False) == NO_LIFE
-        if life == NO_LIFE or (only_times and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES):
-            extended = (*fields, withdrawn)
+        life = _fitted(life, withdrawn, partial(_fits, (*fields, withdrawn)))
+        extended = (*fields, withdrawn) if life == NO_LIFE else (*fields, withdrawn, _encoded(life))
         fields = extended if withdrawn or len(extended) > _LIFE else fields
         body: bytes = msgpack.packb(fields)
         if above is not None:
@@ -422,6 +480,11 @@ def make_record(
 def _length(body: bytes) -> int:
     """Return the size of the packed record with this body."""
     return len(msgpack.packb((body, bytes(SIGNATURE_BYTES))))
+
+
+def _fits(fields: tuple[Any, ...], life: Life) -> bool:
+    """Return whether a record with these fields has room for `life`."""
+    return _length(msgpack.packb((*fields, _encoded(life)))) <= MAX_RECORD_BYTES
 
 
 def _smaller(fields: tuple[Any, ...], limit: bytes) -> bytes | None:

@@ -160,3 +160,29 @@ def test_cluster_upgrades_by_stopping_and_starting_all_its_peers(
     for node in nodes:
         everywhere(nodes, publish_model(node))
         assert not node.events("PeerTooOld")
+
+
+def test_full_record_warns_of_what_it_drops_and_the_last_release_accepts_it(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    author = cluster.node("a" * 60).start()
+    old = cluster.node("old").start(python=python_of(NEWEST))
+    cluster.meet(author, old)
+    path, name = tmp_path / "games.db", "/".join(["n" * 125] * 2) + ".db"
+    large_games(path, 1)
+
+    def publish(padding: int) -> tuple[str, ...]:
+        with closing(sqlite3.connect(path)) as database, database:
+            database.execute("UPDATE games SET body = randomblob(100)")
+        receipt = author.client.publish("games", path, name=name, metadata={"note": "x" * padding})
+        everywhere((old,), receipt.artifact)
+        return receipt.warnings
+
+    def codes() -> list[str]:
+        return [found["code"] for found in author.client.status()["problems"]]
+
+    assert publish(453)
+    [warning] = publish(453)  # The second version has more to say, and so drops more.
+    assert publish(453) == (warning,) and len(author.logs(warning)) == 1
+    assert "protection_dropped" in codes()
+    assert not publish(0) and "protection_dropped" not in codes()

@@ -3,7 +3,14 @@
 import msgpack
 import pytest
 
-from ringgossip.content.record import MAX_RECORD_BYTES, NO_LIFE, Life, make_record, unpack_record
+from ringgossip.content.record import (
+    MAX_RECORD_BYTES,
+    NO_LIFE,
+    Life,
+    dropped_protections,
+    make_record,
+    unpack_record,
+)
 from ringgossip.errors import UsageError
 
 TIMES = Life(published_at=1_700_000_000_500, modified_ns=1_600_000_000 * 10**9)
@@ -48,6 +55,37 @@ def test_full_record_drops_its_oldest_runs_first():
     full = record(life, "d" * 100 + "/" + "n" * 150, {"note": "x" * 400}).life
     assert full.resumed_from == 19
     assert 0 < len(full.earlier_runs) < 128 and life.earlier_runs.startswith(full.earlier_runs)
+
+
+PROTECTED = TIMES.resumed(5)._replace(
+    undoable=True, has_offloaded_games=True, last_offloaded=3, deleted_games=70, deleted_since=2,
+    went_back_from=4, went_back_at=TIMES.published_at, folder_length=9, parts=bytes(96), partners=bytes(120),
+    anchor=2**50, series=2**50, position=2**40, lifetime_from=1,
+)  # fmt: skip
+
+
+def crowded(life, padding):
+    return record(life, "d" * 100 + "/" + "n" * 150, {"note": "x" * padding}).life
+
+
+def test_full_record_sheds_its_anchor_before_any_protection():
+    signed = next(life for padding in range(500) if (life := crowded(PROTECTED, padding)) != PROTECTED)
+    assert signed == PROTECTED._replace(anchor=0) and not dropped_protections(PROTECTED, signed)
+
+
+def test_large_fields_do_not_take_small_protections_with_them():
+    signed = crowded(PROTECTED, 380)
+    assert not signed.parts and not signed.partners
+    assert signed.undoable and signed.has_offloaded_games and signed.deleted_games == 70
+
+
+@pytest.mark.parametrize("field", [name for name, value in zip(Life._fields, PROTECTED) if value])
+def test_no_field_but_the_anchor_is_dropped_without_a_warning(field):
+    wanted = TIMES._replace(**{field: getattr(PROTECTED, field)})
+    for padding in range(250, 501):
+        signed = crowded(wanted, padding)
+        is_whole = signed._replace(anchor=0) == wanted._replace(anchor=0)
+        assert is_whole == (not dropped_protections(wanted, signed)), padding
 
 
 def test_malformed_runs_are_ignored():

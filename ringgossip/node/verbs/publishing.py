@@ -172,6 +172,8 @@ class PublishingVerbs:
     ) -> Receipt:
         core = self._engine.core
         record = answer.record
+        if dropped := core.query.dropped_protections(record.key):
+            warnings += (dropped.message,)
         holders = core.query.receipt(record.key, record).holders
         others = {member.name for member in core.query.members() if member.is_live}
         missing = sorted(others - set(holders) - {core.name})

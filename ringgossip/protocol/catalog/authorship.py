@@ -25,7 +25,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.order import is_mirrored, is_older, mirror_series
@@ -36,11 +38,13 @@ from ringgossip.content.record import (
     Life,
     Record,
     anchor_of,
+    dropped_protections,
     make_record,
     publication_of,
 )
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
 from ringgossip.errors import UsageError
+from ringgossip.events import ProtectionDropped
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
@@ -56,13 +60,14 @@ from ringgossip.protocol.catalog.drafts import (
 from ringgossip.protocol.catalog.going_back import may_begin_run, replaces_model, warning, with_way_back
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused
+from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused, Tell
 
 ALONE = 10.0  # seconds without any other member after which a fresh store may publish
 UNHEARD = 60.0  # max seconds after startup that publishing waits for the first catalog exchange
 LEFTOVER_STAMP = 0  # The lowest stamp, so an outdated file from the first scan displaces no version.
 REPUBLICATION = 0  # the ticket of publications that no user is waiting for
 _MAX_WARNINGS = 10
+_MAX_TOO_FULL = 1024  # names whose dropped protections are remembered
 _WARN_AT = 0.8  # of the limit of names per author
 _FEWER_NAMES = "reuse one name (`as:`), publish folders instead of single files, or use a new node name"
 
@@ -74,6 +79,13 @@ class _PublishQueue:
     writing: tuple[int, Record] | None = None
     requested: Draft | None = None  # the draft of that record, before it inherited anything
     waiting: deque[Draft] = field(default_factory=deque)
+
+
+class _TooFull(NamedTuple):
+    """The latest record of a name that had no room for some protections, and all that were dropped so far."""
+
+    record: Record
+    losses: tuple[str, ...]
 
 
 class Authorship:
@@ -113,6 +125,7 @@ class Authorship:
         self._inventory = context.inventory
         self._membership = context.membership
         self._fresh = fresh
+        self._too_full: dict[ArtifactKey, _TooFull] = {}
         self.informed = False  # The first exchange has ended, or we stopped waiting for it.
         self._started = context.started_at
         self._alone_since = context.started_at
@@ -165,6 +178,35 @@ class Authorship:
         return allows(self._signer.certificate.may, kind, name)
 
     def problems(self) -> list[Problem]:
+        """Return warnings about records that are too full, and about running out of names."""
+        too_full = filter(None, map(self.dropped_protections, self._too_full))
+        return [*islice(too_full, _MAX_WARNINGS), *self._names_running_out()]
+
+    def dropped_protections(self, key: ArtifactKey) -> Problem | None:
+        """Return a warning if a record of ours had to drop a protection since our start.
+
+        It outlasts that record. The next one inherits from it, and so may fit without the mark of an offload.
+        """
+        too_full, newest = self._too_full.get(key), self._catalog.get(key)
+        if too_full is None or newest is None:
+            return None
+        is_shortened = len(newest.packed_metadata) < len(too_full.record.packed_metadata)
+        if newest != too_full.record and (is_shortened or self._catalog.unlisted(newest)):
+            return None
+        return _too_full(key, too_full.losses)
+
+    def _note_dropped(self, record: Record, wanted: Life) -> Out:
+        """Remember what a record had no room for. A growing file logs each loss once, not at each version."""
+        losses = dropped_protections(wanted, record.life)
+        if not losses:
+            return []
+        before = self._too_full[record.key].losses if record.key in self._too_full else ()
+        after = tuple(dict.fromkeys((*before, *losses)))
+        put_newest(self._too_full, record.key, _TooFull(record, after), _MAX_TOO_FULL)
+        reason = _too_full(record.key, after).message
+        return [] if after == before else [Tell(ProtectionDropped(record.key.text, record.sequence, reason))]
+
+    def _names_running_out(self) -> list[Problem]:
         """Return a warning if this node will soon be unable to publish a new name."""
         used, limit = self._catalog.names_used(self._signer.certificate.name)
         if used < _WARN_AT * limit:
@@ -276,12 +318,13 @@ class Authorship:
         is_version = not (draft.amends or draft.withdrawn)
         if is_version and self._blind is not None and not KINDS[key.kind].live:
             self._blind[key] = None
+        out = self._note_dropped(record, draft.life)
         if not is_version and known is not None and known.store != self._store:
             # It gets our store id, but its file was never here.
-            return [*self._flags.detach(key, record.sequence), Persist(record)]
+            return [*out, *self._flags.detach(key, record.sequence), Persist(record)]
         if known is not None and replaces_model(known, draft):
-            return [*self._persisting(record), *self._flags.note_replaced(known)]
-        return self._persisting(record)
+            return [*out, *self._persisting(record), *self._flags.note_replaced(known)]
+        return out + self._persisting(record)
 
     def _refusal(self, key: ArtifactKey, draft: Draft, stamp: int) -> PublishRefused | None:
         """Return why we must not sign a draft, if there is a reason."""
@@ -649,3 +692,8 @@ def _offload_amendment(known: Record, draft: Draft) -> Draft:
     # A `newest` rule may have come or gone since, which decides whether it stays for good.
     series = known.series if known.life.newest or known.life.cutoff else draft.life.series
     return replace(draft, life=known.life._replace(offloaded=True, series=series), amends=True)
+
+
+def _too_full(key: ArtifactKey, losses: tuple[str, ...]) -> Problem:
+    text = f"the name and metadata of {key.text} fill its record, so {', and '.join(losses)}"
+    return problem("protection_dropped", text, "publish it with a shorter name or less metadata")

@@ -95,6 +95,7 @@ class Queries(MemberQueries):
         self.is_unlisted = m.catalog.is_unlisted
         self.is_cut_off = m.catalog.cutoffs.ends
         self.may_publish = m.authorship.may_publish
+        self.dropped_protections = m.authorship.dropped_protections
         self.is_current_name = m.choice.is_current_name
         self.set_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
