@@ -110,3 +110,29 @@ def by_games(path: Path) -> Any:
         return f"{count} games, {games_digest(path, f'{_GAME}, hex(state)')}"
     except sqlite3.DatabaseError:
         return by_target(path)
+
+
+def each_game(path: Path) -> dict[str, str]:
+    """Return a digest of the row and the moves of each game in a database."""
+    moves: dict[str, list[Any]] = {}
+    for game, *move in select(path, "SELECT game_id, move_number, move_json FROM game_moves ORDER BY 1, 2"):
+        moves.setdefault(game, []).append(move)
+    rows = select(path, f"SELECT {_GAME}, hex(state) FROM games ORDER BY 1")
+    return {row[0]: digest(json.dumps([row, moves.get(row[0], [])]).encode())[:12] for row in rows}
+
+
+def by_reading(path: Path) -> Any:
+    """Describe what a program finds: it follows all symlinks, and sees neither our files nor SQLite's."""
+    try:
+        if path.is_dir():
+            entries = (entry for entry in path.iterdir() if not entry.name.startswith(".ringgossip"))
+            return {
+                entry.name: by_reading(entry) for entry in entries if entry.name[-4:] not in ("-wal", "-shm")
+            }
+        content = path.read_bytes()
+    except FileNotFoundError:
+        return "gone"
+    if content.startswith(b"SQLite format 3"):
+        games = each_game(path)
+        return f"{len(games)} games, {digest(json.dumps(games).encode())}"
+    return f"{len(content)} bytes, {digest(content)}"

@@ -139,6 +139,15 @@ def use_run_peer(facts: Facts) -> None:
         with peer.listen() as events:
             peer.sync("games", [peer.name])
             facts.answer("run_peer.listen()", next(filter(is_completion, events)))
+        peer.publish("models", save(Path("left.pth").resolve(), model(3, 0)))  # for `use_gone_nodes`
+        with ringgossip.connect(Path("a").resolve()) as other:
+            until(lambda: other.artifacts("models", name="left.pth"))
+
+
+def use_gone_nodes(facts: Facts) -> None:
+    with ringgossip.connect(Path("a").resolve()) as peer:
+        gone = facts.answer("connect.gone_nodes()", until(peer.gone_nodes))
+    facts.uses("what to do with connect.gone_nodes()", gone)
 
 
 def use_facade(facts: Facts, other: str) -> None:
@@ -171,6 +180,7 @@ def main() -> None:
     trio.run(use_open_peer, facts, True)
     asyncio.run(use_open_peer(facts, False))
     use_run_peer(facts)
+    use_gone_nodes(facts)
     use_facade(facts, sys.argv[1])
     print(json.dumps(facts.lost))
 

@@ -6,7 +6,9 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import zlib
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -42,6 +44,8 @@ class Stored:
         with tarfile.open(HERE / version / "state.tar.gz") as archive:
             archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
             archive.extractall(self.root)
+            for entry in archive:
+                self._restore_extras(entry)
             for entry in archive:  # tarfile drops the nanoseconds.
                 mtime = int(Decimal(entry.pax_headers.get("mtime", entry.mtime)) * 10**9)
                 os.utime(self.root / entry.name, ns=(mtime, mtime), follow_symlinks=False)
@@ -51,9 +55,24 @@ class Stored:
 
     # --- private files, touched only before their peer runs -----------------------------------------
 
+    def _restore_extras(self, entry: tarfile.TarInfo) -> None:
+        """Restore an absolute symlink, and the extended attributes, which are headers named `RELEASED.*`."""
+        path, root = self.root / entry.name, str(self.root)
+        if entry.linkname.startswith("@ROOT@"):
+            path.unlink()
+            path.symlink_to(entry.linkname.replace("@ROOT@", root))
+        folder = self.root.joinpath(*Path(entry.name).parts[:2])
+        for key, text in entry.pax_headers.items():
+            if key.startswith("RELEASED."):
+                value = text.replace("@ROOT@", root).replace("@LEDGER@", blake3(bytes(folder)).hexdigest(8))
+                stored = zlib.compress(value.encode()) if key.endswith(".delivery") else value.encode()
+                with suppress(OSError, AttributeError):  # Not every file system has extended attributes.
+                    os.setxattr(path, key.removeprefix("RELEASED."), stored)
+
     def _relocate(self) -> None:
         root, quoted = str(self.root), json.dumps(str(self.root))[1:-1]
         self.fill_in("*/node.yaml", "@ROOT@", quoted)
+        self.fill_in("*/data/shared_folders.json", "@ROOT@", quoted)
         self.fill_in("*/data/last_command", "@ROOT@", root)
         for index in self.root.glob("*/data/index.db"):
             for (table,) in change(index, "SELECT name FROM sqlite_master"):

@@ -17,10 +17,12 @@ from contents import (
     append,
     by_bytes,
     by_games,
+    by_reading,
     by_target,
     change,
     checkpoint,
     digest,
+    each_game,
     games_digest,
     model,
     play,
@@ -564,3 +566,117 @@ def continue_0_5_games(old: Stored) -> None:
     for text in ("files/worker/train.log", "games/worker/rented.db"):
         old.arrives(f"trainer/data/replicas/{text}@{before[text]['sequence']}", before[text]["path"])
     old.check_files("trainer/data/replicas")
+
+
+# --- 0.6.0 ----------------------------------------------------------------------------------------
+
+# Games that the player has deleted, by where the vault keeps them.
+IN_PREDECESSOR = {f"game-{number}" for number in range(200, 205)}
+IN_CHANGED_REPLICA = {f"game-{number}" for number in range(300, 304)}
+
+
+def start_0_6(old: Stored, node: str, **variables: str) -> Any:
+    """Like `start_0_5`."""
+    home = old.root / node
+    models, games, join = f"models={home}/models", f"games={home}/games", ["join", f"@{home}/join.token"]
+    words = {
+        "trainer": ["start", "--may", "games,models", "--mirror", models, "--deliver", games],
+        "standby": [*join, "--mirror", models, "--deliver", models],
+        "player": [*join, "--deliver", models, "--share", games],
+        "new": [*join, "--deliver", models],
+    }
+    if (old.data(node) / "index.db").exists():
+        old.remember(node)
+    return old.start(node, *words.get(node, ["peer"]), **variables)
+
+
+def played(old: Stored) -> set[str]:
+    """Return the ids of the player's games. The others are the scribe's."""
+    return {game for game in old.expected["games"] if int(game.removeprefix("game-")) < 1000}
+
+
+def has_collected(old: Stored, node: str, games: set[str]) -> None:
+    """Wait until a node has collected at least these games, as they were played."""
+    path = Path(until(lambda: old.ask(node, "collected").get("path"), f"{node} to collect"))
+    becomes(lambda: like(each_game(path), games), like(old.expected["games"], games))
+
+
+def delivers(old: Stored, folder: str, files: dict[str, Any]) -> None:
+    """Wait until a folder has these files. It may have more, such as those of a reader."""
+    for name, content in files.items():
+        if isinstance(content, dict):
+            delivers(old, f"{folder}/{name}", content)
+        else:
+            old.arrives(f"{folder}/{name}", content)
+
+
+def test_0_6_extracts_and_predecessors_keep_their_deleted_games(sandbox: Sandbox) -> None:
+    """The vault has never collected, so it can have those games only from what 0.6.0 kept."""
+    old = Stored(sandbox, "0.6.0", by_reading)
+    start_0_6(old, "vault", RINGGOSSIP_COLLECT="{enabled: true, min_free_bytes: 0}")
+    old.ask("vault", "gc")
+    has_collected(old, "vault", played(old) - IN_CHANGED_REPLICA)
+    [changed] = old.data("vault").glob("damaged/*.changed")
+    assert like(each_game(changed), IN_CHANGED_REPLICA) == like(old.expected["games"], IN_CHANGED_REPLICA)
+
+
+def test_0_6_pruned_bucket_gives_the_last_save_and_takes_the_next(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.6.0", by_reading)
+    start_0_6(old, "heir")
+    delivers(old, "heir/models", old.expected["folders"]["scribe/models"])
+    has_collected(old, "heir", old.expected["games"].keys() - played(old))
+    sandbox.stop("heir")
+
+    start_0_6(old, "scribe")
+    folder = checkpoint(old.root / "scribe/models", 30)
+    old.wait("scribe", "models", folder.name)
+    old.confirms("scribe", "models/scribe/checkpoint-30/", "(bucket)")
+    sandbox.stop("scribe")
+    shutil.rmtree(old.root / "bucket/members", ignore_errors=True)  # Its address would be dialled.
+    start_0_6(old, "heir")
+    old.arrives("heir/models/checkpoint-30", folder)
+
+
+def test_0_6_mirror_with_joint_saves_history_and_linked_games(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.6.0", by_reading)
+    folders, names = old.expected["folders"], old.expected["names"]
+    seed = start_0_6(old, "trainer")["address"]
+    assert by_reading(old.root / "trainer/games") == folders["trainer/games"]
+    has_collected(old, "trainer", played(old))
+
+    for node in ("player", "standby"):
+        assert start_0_6(old, node, RINGGOSSIP_SEEDS=seed)["name"] == names[node]
+    start_0_6(old, "new", RINGGOSSIP_SEEDS=seed)
+    for node in ("new", "player", "standby"):
+        delivers(old, f"{node}/models", folders["trainer/models"])
+    has_collected(old, "new", played(old) - IN_PREDECESSOR - IN_CHANGED_REPLICA)
+    for name, stored in old.expected["models"].items():
+        assert stored["listed"] or not (old.root / "new/models" / name).exists()
+    sandbox.stop("new")
+    for folder in ("trainer/first-run", "trainer/models", "player/games"):
+        assert by_reading(old.root / folder) == folders[folder]
+
+    continue_0_6_mirror(old)
+    games = play(old.root / "player/games/selfplay.db", range(600, 603))
+    old.arrives(f"trainer/games/{names['player']}/selfplay.db", games)
+    old.collects("trainer", range(600, 603), old.expected["collected"]["sequence"])
+    assert by_reading(old.root / "trainer/games" / names["player"]).keys() == folders["player/games"].keys()
+
+
+def continue_0_6_mirror(old: Stored) -> None:
+    """`versions: 3` still has the first `best.pth`. The next save spares a reader's files."""
+    run, versions = old.root / "trainer/models", old.expected["models"]["best.pth"]["versions"]
+    first = min(versions, key=int)
+    old.ask("trainer", "rollback", "models", "best.pth", "--to", first, "--timeout", TIMEOUT)
+    old.arrives("player/models/best.pth", versions[first])
+
+    saved = [checkpoint(run, 400), save(run / "model.pth", model(9)), save(run / "latest", b"checkpoint-400")]
+    (run / ".linking.tmp").symlink_to("checkpoint-400")
+    saved.append((run / ".linking.tmp").replace(run / "last"))
+    for path in saved:
+        for node in ("player", "standby"):
+            old.arrives(f"{node}/models/{path.name}", path)
+    delivered, before = old.root / "player/models", old.expected["folders"]["player/models"]
+    assert by_reading(delivered / "notes.txt") == before["notes.txt"]
+    for name in ("checkpoint-200", "checkpoint-300"):
+        assert by_reading(delivered / name / "eval.json") == before[name]["eval.json"]

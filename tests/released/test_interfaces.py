@@ -278,6 +278,7 @@ class Tour:
             "revoke authority @token --keep-games-except none --dry-run", subject="revoke --keep-games-except"
         )
         self.ask("retire authority --node a --dry-run", subject="retire --dry-run")
+        self.ask("retire authority --gone-for 1ms --dry-run", subject="retire --gone-for")
         self.ask("revoke authority gone -o retire.order")
         order = base64.b64decode("".join((self.root / "retire.order").read_text().splitlines()[1:-1]))
         (self.root / "retire.hex").write_text(order.hex())
