@@ -187,7 +187,7 @@ def test_a_cipher_that_does_not_work_as_expected_is_not_used(monkeypatch) -> Non
     seal = BodySealer.seal
     monkeypatch.setattr(BodySealer, "seal", lambda *told: refuse(*told) or seal(*told))
     quickest_cipher.cache_clear()
-    assert quickest_cipher() == b"g"
+    assert quickest_cipher() == b"G"
     monkeypatch.setattr(BodySealer, "seal", lambda *_: None)
     quickest_cipher.cache_clear()
     with pytest.raises(OSError, match="fails"):
@@ -196,7 +196,7 @@ def test_a_cipher_that_does_not_work_as_expected_is_not_used(monkeypatch) -> Non
 
 
 def test_faster_cipher_is_chosen(monkeypatch) -> None:
-    for slow, quick in ((AESGCM, b"o"), (AESOCB3, b"g")):
+    for slow, quick in ((AESGCM, b"O"), (AESOCB3, b"G")):
         monkeypatch.setattr(
             "ringgossip.net.body_cipher._seconds", lambda cipher, slow=slow: float(cipher is slow)
         )
@@ -267,7 +267,7 @@ async def test_a_bulk_connection_that_was_not_announced_is_refused(nodes, monkey
     monkeypatch.setattr("ringgossip.net.links.HANDSHAKE_TIMEOUT", 0.2)
     async with open_node(nodes.alice) as alice:
         stream = await trio.open_tcp_stream("127.0.0.1", alice.address.port)
-        await stream.send_all(MAGIC + b"g" + bytes(16))
+        await stream.send_all(MAGIC + b"G" + bytes(16))
         assert await alice.core.until("packet_refused") == [(Saying("no link announced"),)]
         await stream.aclose()
 

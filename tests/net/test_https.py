@@ -84,6 +84,4 @@ async def test_next_route_is_tried_when_another_cluster_has_the_peer_port(config
         ):
             await until_async(lambda: "bob" in [link["peer"] for link in alice.status()["links"]])
             [link] = [link for link in alice.status()["links"] if link["peer"] == "bob"]
-            assert (
-                link["route"] == "https" and "certificate is not of this cluster" in link["failed"]["direct"]
-            )
+            assert link["route"] == "https" and "another cluster" in link["failed"]["direct"]

@@ -166,7 +166,9 @@ async def test_peer_silent_after_tls_times_out_before_reaching_the_core(nodes, m
     async with open_node(nodes.alice) as alice:
         context = Credentials.load(nodes.bob).ssl_context(server=False)
         stream = await trio.open_tcp_stream("127.0.0.1", alice.address.port)
-        tls = trio.SSLStream(stream, context)
+        tls = trio.SSLStream(
+            stream, context, server_hostname=server_name(alice.credentials.name_key, time.time())
+        )
         await tls.do_handshake()
         await trio.testing.wait_all_tasks_blocked(0.05)
         clock.jump(3600.0)
@@ -183,7 +185,9 @@ async def test_peer_that_skips_the_gossip_key_proof_is_refused(nodes) -> None:
         for words in (encode(CatalogRoot(b"8 octets")), b"\xc1", bytes(2000), b"\x91\x7f"):
             before = len(alice.core.told("packet_refused"))
             stream = await trio.open_tcp_stream("127.0.0.1", alice.address.port)
-            tls = trio.SSLStream(stream, context)
+            tls = trio.SSLStream(
+                stream, context, server_hostname=server_name(alice.credentials.name_key, time.time())
+            )
             await tls.do_handshake()
             await tls.send_all(pack_frame(words))
             await alice.core.until("packet_refused", before + 1)

@@ -176,7 +176,7 @@ async def test_failed_dial_gives_the_reason_for_each_route(nodes) -> None:
 
 
 @pytest.mark.trio
-async def test_foreign_certificate_is_reported_and_the_next_route_is_tried(nodes) -> None:
+async def test_other_cluster_is_reported_and_the_next_route_is_tried(nodes) -> None:
     async with open_node(nodes.bob) as bob, open_node(nodes.mallory) as mallory:
         first, other = Detour("one", 1, mallory.address), Detour("two", 2, bob.address)
         async with open_node(nodes.alice, routes=[first, other]) as alice:
@@ -185,6 +185,6 @@ async def test_foreign_certificate_is_reported_and_the_next_route_is_tried(nodes
         async with open_node(nodes.alice, routes=[first, Detour("two", 2, "gone")]) as alice:
             alice.perform([Dial(mallory.address, None)])
             [(_, reason)] = await alice.core.until("dial_failed")
-            assert says(reason, "one: ... not of this cluster") and "two: gone" in reason
-            [told] = alice.core.told("outsider_refused")
+            assert says(reason, "one: ... another cluster") and "two: gone" in reason
+            [told] = alice.core.told("keys_refused")
             assert told[-1] == reason

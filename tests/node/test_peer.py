@@ -391,9 +391,7 @@ async def test_refusals_of_many_unauthenticated_peers_are_aggregated(config, mon
     assert "it spoke plain HTTP, not TLS" in told[-1].reason
 
 
-async def test_certificate_is_hidden_once_all_members_send_the_server_name(config, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.node.wall_clock._CALENDAR_INTERVAL", 0.1)
-
+async def test_certificate_is_hidden_from_a_client_without_the_server_name(config) -> None:
     def shown(address: Address) -> bytes:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -405,14 +403,7 @@ async def test_certificate_is_hidden_once_all_members_send_the_server_name(confi
                 return b""
 
     async with open_runtime_peer(config("alice"), embedded=False) as alice:
-        # A new peer cannot know yet whether an older release will connect, so it shows its certificate.
-        assert b"alice" in await trio.to_thread.run_sync(shown, alice.address)
-        for _ in range(2):
-            async with open_runtime_peer(config("bob", alice.address), embedded=False) as bob:
-                await know_each_other(alice, bob)
-                with trio.fail_after(TIMEOUT):
-                    while await trio.to_thread.run_sync(shown, alice.address):
-                        await trio.sleep(0.05)
+        assert not await trio.to_thread.run_sync(shown, alice.address)
         assert not await trio.to_thread.run_sync(shown, alice.address)
     async with open_runtime_peer(config("alice"), embedded=False) as alice:
         await trio.sleep(0.3)

@@ -54,11 +54,6 @@ def test_blocked_datagrams_are_detected() -> None:
     assert list(heard.addresses.values()) == [""]
 
 
-def test_a_peer_of_an_older_release_is_not_asked() -> None:
-    world = world_of(PeerSpec("new"), PeerSpec("old", version="older"))
-    assert heard_by(world, 0) == []
-
-
 def test_the_largest_echo_fills_a_datagram() -> None:
     message = Echo(1 << 31, False, bytes(FILLERS[-1]))
     assert len(encode(message)) == MAX_DATAGRAM_PLAINTEXT == FILLERS[-1] + ECHO_HEADER

@@ -36,6 +36,7 @@ class Someone:
         self.holds: list[Record] = []
         self.booked: list[bytes] = []
         self.counted: list[PeerId] = []
+        self.refused: list[PeerId] = []
         self.links = list(links)
         self.boots = dict.fromkeys(NAMES, 7) | {self.me: boot}
         context = context_of(
@@ -47,6 +48,7 @@ class Someone:
                 member=lambda peer: Member(
                     peer, NAMES[peer], MemberState.ALIVE, self.boots[peer], 0, MemberFacts(())
                 ),
+                is_refused=lambda peer: peer in self.refused,
                 peer_named=lambda known: next((peer for peer, its in NAMES.items() if its == known), None),
             ),
         )
@@ -94,6 +96,13 @@ def test_holder_report_is_relayed_unchanged() -> None:
     assert nothing is None
     assert passed == word
     assert alice.hear(passed, MIA) == ([], Holding(entry_of(best), b""))
+
+
+def test_report_of_a_holder_that_is_too_old_is_dropped() -> None:
+    alice, bob, _ = three()
+    alice.refused.append(BOB)
+    [word] = bob.hold(record("best.pth"), 1.0)
+    assert alice.hear(word, MIA) == ([], None)
 
 
 def test_forged_or_altered_report_is_rejected() -> None:

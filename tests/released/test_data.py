@@ -597,7 +597,8 @@ def played(old: Stored) -> set[str]:
 
 def has_collected(old: Stored, node: str, games: set[str]) -> None:
     """Wait until a node has collected at least these games, as they were played."""
-    path = Path(until(lambda: old.ask(node, "collected").get("path"), f"{node} to collect"))
+    until(lambda: old.ask(node, "collected").get("games"), f"{node} to collect")
+    path = Path(old.ask(node, "collected")["path"])
     becomes(lambda: like(each_game(path), games), like(old.expected["games"], games))
 
 
