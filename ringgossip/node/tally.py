@@ -117,6 +117,9 @@ class Tally:
                 self.storage = Noted(event.reason, now)
             case events.StrangerRefused(addresses=1):
                 put_newest(self.strangers, event.address, Noted(event.reason, now), _MAX_TRANSFERS)
+            case events.GossipKeysRefused() if event.name == event.address:
+                # It showed no name, so it is of another cluster, as a seed is that has lost its data folder.
+                put_newest(self.strangers, event.address, Noted(event.reason, now), _MAX_TRANSFERS)
             case events.GossipKeysRefused():
                 self.keys = Noted(event.name, now)
             case events.SnapshotDeferred():

@@ -5,7 +5,6 @@ Also covers a modified member that publishes names which would escape the store.
 
 import contextlib
 import random
-import re
 import shutil
 import socket
 import ssl
@@ -167,6 +166,7 @@ def test_peer_of_another_cluster_is_refused(
     assert len(stranger.lines) <= 6
     assert len([line for line in nodes[0].lines if "refused an unauthenticated peer" in line]) <= 20
     assert not stranger.client.artifacts()
+    assert stranger.client.status()["healthy"], "its gossip key is not what is wrong"
     stranger.stop()
 
 
@@ -186,10 +186,8 @@ def test_a_wrong_gossip_key_is_refused_counted_and_named(
     each(nodes, lambda node: "wrong-key" not in node.states(), "to know it not")
     status = wrong.client.status()
     assert not status["healthy"]
-    # The verdict names the member, or gives its address if names are no longer disclosed.
-    who = f"(node-1|{re.escape(nodes[0].address)})"
     worst = status["problems"][0]
-    assert worst["code"] == "gossip_key_refused" and re.search(who, worst["text"])
+    assert worst["code"] == "gossip_key_refused" and "node-1" in worst["text"]
     assert len(refused(nodes[0], "gossip keys")) <= 4
     # Following the advice fixes the problem.
     wrong.stop()
