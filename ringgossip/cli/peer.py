@@ -473,9 +473,13 @@ class _PeerRunner:
         """Warn if no seed answers. On a rented machine the log may be all that the user can see."""
         import trio
 
+        from ringgossip.cli.members import is_refused
+
         await trio.sleep(_ALONE_WARNING_DELAY)
         others = [member for member in peer.members() if member.name != peer.name]
-        if peer.monitor.other_seeds and not any(member.state == "alive" for member in others):
+        # A seed that is too old has answered, and the log already says what to do about it.
+        has_answer = any(member.state == "alive" or is_refused(member) for member in others)
+        if peer.monitor.other_seeds and not has_answer:
             seeds = ", ".join(map(str, self._config.seeds)) or "the known addresses"
             text = f"alone: no member answers at {seeds} yet; is one running there, with its port open?"
             self._journal.tell(text, "warning")

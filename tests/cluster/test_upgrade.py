@@ -131,7 +131,7 @@ def test_0_5_seed_is_refused_and_its_data_stays_until_it_is_upgraded(cluster: Cl
     probe_rounds([old], 5)
     assert [found["code"] for found in new.client.status()["problems"]] == ["peer_too_old"]
     assert not new.holds(later) and not new.client.gone_nodes()
-    assert len(new.logs("old")) == 1
+    assert len(new.logs("old")) == 1 and not [line for line in new.lines if "alone" in line]
 
     old.stop()
     old.start()
