@@ -289,6 +289,8 @@ class Explanation(Result):
     # all holders are gone; `budget`: our send budget is used up.
     hindrance: str
     sentence: str
+    # Why the node keeps its newest copy, such as `pinned` or `pledged`. Only the node itself can report this.
+    claims: tuple[str, ...] = ()
 
 
 class Member(Result):

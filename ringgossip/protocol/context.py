@@ -12,6 +12,7 @@ from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.endings import Endings
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import ReplicaMap
@@ -50,6 +51,7 @@ class Context:
     # Copies: ours, those of others, and those on their way.
     inventory: Inventory
     versions: Versions
+    endings: Endings
     replica_map: ReplicaMap
     placement: Placement
     serving: Serving

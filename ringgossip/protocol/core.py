@@ -632,20 +632,23 @@ class CertificateReceived:
 
 
 class Cause(Enum):
-    """Why a copy is to be removed; `replicas/guard.py` has the conditions of each."""
+    """Why a copy is to be removed.
 
+    `replicas/guard.py` says when each is true, and `replicas/claims.py` which claims it may override.
+    """
+
+    SUPERSEDED = auto()
     EXPIRED = auto()
-    KEEP = auto()
+    OUTLIVED = auto()
     GC = auto()
     FORCED_GC = auto()
-    SOURCE_DELETED = auto()
-    ROTATED = auto()
-    UNDO_OVER = auto()
-    CONTAINED = auto()
-    EXTRACTED = auto()
-    OUTLIVED = auto()
+    KEEP = auto()
     SURPLUS = auto()
     NO_ROOM = auto()
+    SOURCE_DELETED = auto()
+    ROTATED = auto()
+    REDUNDANT = auto()
+    UNDO_OVER = auto()
 
 
 @frozen

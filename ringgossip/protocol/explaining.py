@@ -9,7 +9,7 @@ from enum import Enum, auto
 from itertools import islice
 from typing import NamedTuple
 
-from ringgossip._base.text import names_text, rate_text
+from ringgossip._base.text import count_text, names_text, rate_text
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
@@ -18,12 +18,14 @@ from ringgossip.identity.member import MemberState
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import BY_DIALLING, NEVER
+from ringgossip.protocol.core import BY_DIALLING, NEVER, Cause
 from ringgossip.protocol.download.pull import ASKING, Pull
 from ringgossip.protocol.download.supply import NO_HOLDER
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
 from ringgossip.protocol.policy.wanting import Wanted
 from ringgossip.protocol.policy.weights import push_weight
+from ringgossip.protocol.replicas.claims import Claim, blocking, claims_text
+from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.results import Explanation as Explanation
 from ringgossip.results import WaitingView as WaitingView
@@ -31,6 +33,14 @@ from ringgossip.results import WaitingView as WaitingView
 # --- one artifact at one node -----------------------------------------------------------------
 
 _GONE = {MemberState.LEFT: "left", MemberState.DEAD: "lost"}
+_MAX_EXPLAINED = 5  # versions of one artifact
+# The removals that a user sets up or runs, and may be waiting for.
+_USERS_REMOVALS = {
+    Cause.EXPIRED: "expiry",
+    Cause.KEEP: "`keep:`",
+    Cause.GC: "`gc`",
+    Cause.FORCED_GC: "`gc --force`",
+}
 
 
 class Stall(Enum):
@@ -88,13 +98,24 @@ def _about_ended(record: Record, ended: Unlisted, reason: str) -> list[str]:
     return [f"No node wants it any more: {reason.removeprefix(f'{record.key.text}: ')}.", files]
 
 
+def _why_held(record: Record, claims: Claim) -> str:
+    """Return a sentence with the claims on a copy, and the removals that they stop."""
+    if not (notable := claims & ~Claim.NEWEST):
+        return ""
+    stopped = [name for cause, name in _USERS_REMOVALS.items() if blocking(claims, cause)]
+    effect = f" That stops {names_text(stopped, len(stopped))}." if stopped else ""
+    return f"Version {record.sequence} stays here: {claims_text(notable)}.{effect}"
+
+
 class Explainer:
     """Read-only queries that explain the state of a single artifact."""
 
-    def __init__(self, context: Context, shared_storage: SharedStorage) -> None:
+    def __init__(self, context: Context, shared_storage: SharedStorage, guard: Guard) -> None:
         self._me = context.membership.me
         self._catalog = context.catalog
         self._inventory = context.inventory
+        self._versions = context.versions
+        self._guard = guard
         self._membership = context.membership
         self._name_of = context.membership.name_of
         self._breakers = context.breakers
@@ -139,6 +160,9 @@ class Explainer:
             sentences = self._about_node(record, standing, obstacles, now)
             sentences += self._about_copies(record, standing, obstacles, holders)
             sentences += self._about_sending(standing, obstacles)
+        visible = self._versions.visible(key) if is_local else None
+        claims = Claim.NONE if visible is None else self._guard.claims(visible, now)
+        sentences += self._about_claims(key, now) if is_local else []
 
         names = set(map(self._name_of, self._placement.living(holders)))
         if self._placement.bucket.has_exactly(record):
@@ -158,6 +182,7 @@ class Explainer:
             None if is_local else self._rules.limit_of(peer).rate,
             obstacles.first(),
             " ".join(filter(None, sentences)),
+            tuple(str(claim.name).lower() for claim in claims),
         )
 
     def _obstacles(self, record: Record, standing: _Standing, now: float) -> _Obstacles:
@@ -203,6 +228,13 @@ class Explainer:
             self._survivor(record),
             _copies(record.origin, on_nodes + in_bucket, self._rules.settings.copies_of(record.kind)),
         ]
+
+    def _about_claims(self, key: ArtifactKey, now: float) -> list[str]:
+        """Say why this node holds each version, apart from one that is merely the newest."""
+        held = sorted(self._versions.claims(key), key=lambda record: -record.sequence)
+        sentences = [_why_held(record, self._guard.claims(record, now)) for record in held[:_MAX_EXPLAINED]]
+        more = len(held) - _MAX_EXPLAINED
+        return sentences + ([f"It also holds {count_text(more, 'older version')}."] if more > 0 else [])
 
     def _about_sending(self, standing: _Standing, obstacles: _Obstacles) -> list[str]:
         """Say what limits our sending to another node."""

@@ -138,7 +138,7 @@ class Arrears:
         if held:
             return held
         # A member without any version may have evicted the artifact on purpose, so we need a visible cause.
-        is_being_sent = any(self._is_pulled(version.root) for version in self._versions.reasons(record.key))
+        is_being_sent = any(self._is_pulled(version.root) for version in self._versions.claims(record.key))
         return 0 if is_being_sent or _is_for_disk(may_receive(member, record.kind)) else None
 
 

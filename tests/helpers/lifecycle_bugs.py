@@ -20,9 +20,9 @@ from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.queries import Queries
-from ringgossip.protocol.replicas import guard
+from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.guard import Guard, Obstacle, Unmet
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.stragglers import Stragglers
@@ -51,8 +51,8 @@ def returns(value: object) -> Callable[[Any], Any]:
     return lambda original: lambda *arguments, **keys: value
 
 
-def overlooks(obstacle: str) -> Callable[[Any], Any]:
-    return lambda original: lambda *arguments: "" if (why := original(*arguments)) == obstacle else why
+def overlooks(obstacle: Obstacle) -> Callable[[Any], Any]:
+    return lambda original: lambda *arguments: None if (why := original(*arguments)) == obstacle else why
 
 
 BUGS = {
@@ -61,7 +61,7 @@ BUGS = {
         "nothing_lost: a lasting node relied on ephemeral nodes alone",
         Guard,
         "obstacle",
-        overlooks(guard.ONLY_EPHEMERAL),
+        overlooks(Unmet.ONLY_EPHEMERAL),
     ),
     "offload_ignores_the_root": Bug(
         448,
@@ -129,14 +129,14 @@ BUGS = {
         "slow_served: a node removed its last member of a series",
         Guard,
         "obstacle",
-        overlooks(guard.LAST_OF_SERIES),
+        overlooks(Claim.LAST_OF_SERIES),
     ),
     "pins_do_not_protect": Bug(
         187,
         "reports_true: a pinned copy was removed",
         Guard,
         "obstacle",
-        overlooks(guard.PINNED),
+        overlooks(Claim.PINNED),
     ),
     "pin_restores_nothing": Bug(
         77,

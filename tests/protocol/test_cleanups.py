@@ -4,7 +4,8 @@ import pytest
 
 from ringgossip.protocol.core import Cause
 from ringgossip.protocol.policy.eligibility import DiskUse
-from ringgossip.protocol.replicas import cleanups, extraction, guard
+from ringgossip.protocol.replicas import cleanups, extraction
+from ringgossip.protocol.replicas.guard import Unmet
 from ringgossip.protocol.routine.announcing import only_content_changed
 from ringgossip.storage.incoming.changed_replicas import Kept, Verdict, judge
 from tests.protocol.test_guard import Node
@@ -110,10 +111,9 @@ def test_predecessor_stays_if_more_of_its_games_are_deleted_during_a_comparison(
     node.m.clean_ups.finalising(node.roll())
     node.cores["here"].extracted(job, None, 0.0)
     assert node.kept() == [1] and node.begin(1.0) is None
-    for cause in (Cause.CONTAINED, Cause.EXTRACTED):
-        assert node.obstacle(node.first, cause, within=(job.successor,)) == guard.NOT_CONTAINED
+    assert node.obstacle(node.first, Cause.REDUNDANT, within=(job.successor,)) == Unmet.NOT_CONTAINED
     node.cores["here"].rejected(node.last, "no room", False, 0.0)
-    assert not node.obstacle(node.first, Cause.EXTRACTED, within=(job.successor,))
+    assert not node.obstacle(node.first, Cause.REDUNDANT, within=(job.successor,))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.core import Cause, Persist
 from ringgossip.protocol.membership.absences import why_spared
 from ringgossip.protocol.policy.eligibility import DiskUse
-from ringgossip.protocol.replicas import extraction, guard
+from ringgossip.protocol.replicas import extraction
+from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.wire.messages import PledgeWanted
 from tests.protocol.test_guard import Node
@@ -137,7 +138,7 @@ def test_failure_against_a_half_written_successor_is_not_final():
 
 def test_backup_copy_stays_only_while_its_predecessors_can_be_compared_with_it():
     node = Holder(want=())
-    assert node.obstacle(node.third, Cause.NO_ROOM, "lasting") == guard.UNCOMPARED
+    assert node.obstacle(node.third, Cause.NO_ROOM, "lasting") == Claim.UNCOMPARED
     for _ in range(2):
         node.extraction.failed(node.begin(), "too large", 0.0, is_final=True)
     node.begin()

@@ -12,6 +12,8 @@ from ringgossip.content.record import EPOCH, Life, make_record
 from ringgossip.content.sidecars import bundle_metadata
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas import guard
+from ringgossip.protocol.replicas.claims import Claim
+from ringgossip.protocol.replicas.guard import Unmet
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
@@ -31,7 +33,7 @@ class Node:
         others = [
             PeerSpec(name, zone=home, ephemeral=name == "spot") for name in ("author", "lasting", "spot")
         ]
-        world = world_of(here, *others)
+        self.world = world = world_of(here, *others)
         self.cores = {node.name: core(world, node.index) for node in world.nodes}
         self.own_store = world.nodes[0].disk.store
         self.m = self.cores["here"].machines
@@ -81,25 +83,25 @@ def node():
 
 
 def test_copy_that_is_gone_is_not_removed_again(node):
-    assert node.obstacle(node.withdraw(node.know()), Cause.FORCED_GC) == guard.NOT_HERE
+    assert node.obstacle(node.withdraw(node.know()), Cause.FORCED_GC) == Unmet.NOT_HERE
 
 
 def test_listed_copy_stays_even_by_force(node):
     record = node.hold()
-    causes = (Cause.GC, Cause.FORCED_GC, Cause.EXPIRED, Cause.OUTLIVED, Cause.UNDO_OVER)
-    assert {node.obstacle(record, cause, "lasting") for cause in causes} == {guard.LISTED}
+    causes = (Cause.GC, Cause.FORCED_GC, Cause.EXPIRED, Cause.UNDO_OVER)
+    assert {node.obstacle(record, cause, "lasting") for cause in causes} == {Unmet.LISTED}
 
 
 def test_pinned_copy_stays_even_by_force(node):
     record = node.withdraw(node.hold())
     node.m.flags.pin(record.key, True)
-    assert node.obstacle(record, Cause.FORCED_GC) == guard.PINNED
+    assert node.obstacle(record, Cause.FORCED_GC) == Claim.PINNED
 
 
 def test_pledged_copy_stays(node):
     record = node.withdraw(node.hold())
     node.guard.pledge(record, 10.0, 0.0)
-    assert {node.obstacle(record, cause, "lasting") for cause in (Cause.KEEP, Cause.GC)} == {guard.RELIED_ON}
+    assert {node.obstacle(record, cause, "lasting") for cause in (Cause.KEEP, Cause.GC)} == {Claim.PLEDGED}
 
 
 def test_no_pledge_is_given_that_could_not_be_remembered(node, monkeypatch):
@@ -114,26 +116,26 @@ def test_nothing_expires_before_the_first_comparison_of_catalogs(node):
     record = node.hold(**PAST)
     assert not node.obstacle(record, Cause.EXPIRED)
     node.m.anti_entropy.exchanges = 0
-    assert node.obstacle(record, Cause.EXPIRED) == guard.LISTED
+    assert node.obstacle(record, Cause.EXPIRED) == Unmet.LISTED
 
 
 def test_offloaded_version_outlasts_the_expiry_of_a_later_file(node):
     offloaded = node.hold(offloaded=True)
     node.hold(**PAST)
-    assert node.obstacle(offloaded, Cause.EXPIRED) == guard.OFFLOADED
+    assert node.obstacle(offloaded, Cause.EXPIRED) == Claim.OFFLOADED
 
 
-def test_upload_delays_an_expiry_by_count_but_not_one_by_age(node):
+def test_upload_delays_an_expiry_by_count_and_one_by_age(node):
     records = node.count_out(node.hold("counted")), node.hold("aged", **PAST)
     for record in records:
         node.m.versions.retain(record)
-    assert [node.obstacle(record, Cause.EXPIRED) for record in records] == [guard.RELIED_ON, ""]
+    assert [node.obstacle(record, Cause.EXPIRED) for record in records] == [Claim.PULLED, Claim.PULLED]
 
 
 def test_sidecars_stay_as_long_as_their_file(node):
     model = node.count_out(node.hold(series=SERIES))
     bundle = node.count_out(node.hold("a.sidecars", series=SERIES, metadata=bundle_metadata(model)))
-    assert node.obstacle(bundle, Cause.EXPIRED) == guard.WITH_SUBJECT
+    assert node.obstacle(bundle, Cause.EXPIRED) == Claim.SIDECARS
     node.m.versions.lost(model)
     assert not node.obstacle(bundle, Cause.EXPIRED)
 
@@ -141,21 +143,21 @@ def test_sidecars_stay_as_long_as_their_file(node):
 def test_sidecars_succeed_no_checkpoint(node):
     last = node.count_out(node.hold("step-1", series=SERIES))
     node.hold("step-2.sidecars", series=SERIES, metadata=bundle_metadata(node.know("step-2")))
-    assert node.obstacle(last, Cause.EXPIRED) == guard.LAST_OF_SERIES
+    assert node.obstacle(last, Cause.EXPIRED) == Claim.LAST_OF_SERIES
 
 
 def test_rotation_releases_only_our_own_unpledged_file(node):
     ours, pledged, theirs = node.hold("a", by="here"), node.hold("b", by="here"), node.hold("c")
     node.guard.pledge(pledged, 10.0, 0.0)
     obstacles = [node.obstacle(record, Cause.ROTATED) for record in (ours, pledged, theirs)]
-    assert obstacles == ["", guard.RELIED_ON, guard.RELIED_ON]
+    assert obstacles == [None, Claim.PLEDGED, Unmet.NOT_OURS]
 
 
 def test_thinner_checkpoint_succeeds_no_full_one(node):
     series = mirror_series("models", "step-1/")
     full = node.hold("step-1/", series=series, parts=parts_of({"weights": True, "optimizer": True}))
     node.hold("step-2/", series=series, parts=parts_of({"weights": True}))
-    assert node.obstacle(node.count_out(full), Cause.EXPIRED) == guard.LAST_OF_SERIES
+    assert node.obstacle(node.count_out(full), Cause.EXPIRED) == Claim.LAST_OF_SERIES
 
 
 def test_file_of_an_ended_folder_stays_until_the_next_folder_is_whole(node):
@@ -164,7 +166,7 @@ def test_file_of_an_ended_folder_stays_until_the_next_folder_is_whole(node):
 
     state, *_ = map(hold, ("1/state", "1/weights", "2/state"))
     node.count_out(state, folder_length=len("1/"))
-    assert node.obstacle(state, Cause.EXPIRED) == guard.LAST_OF_SERIES
+    assert node.obstacle(state, Cause.EXPIRED) == Claim.LAST_OF_SERIES
     hold("2/weights")
     assert not node.obstacle(state, Cause.EXPIRED)
 
@@ -185,9 +187,10 @@ def test_previous_version_stays_while_it_is_uploaded_or_leased(node):
     node.hold(undoable=True)
     assert not node.obstacle(previous, Cause.UNDO_OVER)
     node.m.versions.retain(previous)
-    assert node.obstacle(previous, Cause.UNDO_OVER) == guard.RELIED_ON
+    assert node.obstacle(previous, Cause.UNDO_OVER) == Claim.PULLED
+    node.m.versions.release(previous)
     node.m.versions.lease(previous, 0.0)
-    assert node.obstacle(previous, Cause.UNDO_OVER) == guard.LEASED
+    assert node.obstacle(previous, Cause.UNDO_OVER) == Claim.LEASED
 
 
 # --- older versions -------------------------------------------------------------------------------
@@ -197,43 +200,56 @@ def test_gc_removes_a_kept_model_without_pledges_but_no_history(node):
     kept = node.hold()
     history = node.hold(keep=True, versions=3)
     node.hold(versions=3)
-    assert [node.obstacle(record, Cause.GC) for record in (kept, history)] == ["", guard.LISTED]
+    assert [node.obstacle(record, Cause.GC) for record in (kept, history)] == [None, Unmet.LISTED]
 
 
 def test_predecessor_ends_only_by_a_withdrawal_up_to_it(node):
     first = node.hold(kind="games")
     second = node.hold(kind="games", keep=True)
     node.hold(kind="games", keep=True, since=1)
-    assert [node.guard.ended(record) for record in (first, second)] == ["withdrawn", ""]
+    assert [node.m.endings.ended(record) for record in (first, second)] == ["withdrawn", ""]
 
 
 def test_copy_without_a_record_has_not_ended(node):
-    assert not node.guard.ended(node.sign())
+    assert not node.m.endings.ended(node.sign())
 
 
 def test_predecessor_stays_if_a_version_with_its_games_is_gone(node):
     first, second, third = (node.hold(kind="games", keep=True) for _ in range(3))
     node.m.versions.lost(second)
-    assert node.obstacle(first, Cause.CONTAINED, within=(third, second)) == guard.NOT_CONTAINED
+    assert node.obstacle(first, Cause.REDUNDANT, within=(third, second)) == Unmet.NOT_CONTAINED
 
 
-@pytest.mark.parametrize(("metadata", "expected"), [({}, ""), ({EPOCH: 3}, guard.NOT_CONTAINED)])
+@pytest.mark.parametrize(("metadata", "expected"), [({}, None), ({EPOCH: 3}, Unmet.NOT_CONTAINED)])
 def test_only_a_continuation_stands_in_for_the_version_that_was_compared(node, metadata, expected):
     first, compared = (node.hold(kind="games", keep=True) for _ in range(2))
     node.hold(kind="games", metadata=metadata)
-    assert not node.obstacle(first, Cause.CONTAINED, within=(compared,))
+    assert not node.obstacle(first, Cause.REDUNDANT, within=(compared,))
     node.m.versions.lost(compared)
-    assert node.obstacle(first, Cause.CONTAINED, within=(compared,)) == expected
+    assert node.obstacle(first, Cause.REDUNDANT, within=(compared,)) == expected
+
+
+def test_version_that_has_ended_stands_in_for_no_listed_predecessor(node):
+    withdrawn, listed = (node.hold(kind="games", keep=True) for _ in range(2))
+    newest = node.hold(kind="games", keep=True, since=withdrawn.sequence)
+    assert node.obstacle(listed, Cause.REDUNDANT, within=(newest, withdrawn)) == Unmet.NOT_CONTAINED
+    assert not node.obstacle(withdrawn, Cause.REDUNDANT, within=(newest, listed))
+
+
+def test_predecessor_of_the_current_epoch_is_not_removed_as_outlived(node):
+    first = node.hold(kind="games", **PAST)
+    node.hold(kind="games", keep=True, **FUTURE)
+    assert node.obstacle(first, Cause.OUTLIVED) == Unmet.LISTED
 
 
 def test_only_an_earlier_epoch_is_outlived_and_only_after_a_comparison_of_catalogs(node):
     old = node.hold(kind="games", **PAST)
     node.know(kind="games", **FUTURE)
-    assert not node.guard.is_outlived(old)
+    assert not node.m.endings.is_outlived(old)
     node.know(kind="games", metadata={EPOCH: 3}, **FUTURE)
-    assert node.guard.is_outlived(old)
+    assert node.m.endings.is_outlived(old)
     node.m.anti_entropy.exchanges = 0
-    assert not node.guard.is_outlived(old)
+    assert not node.m.endings.is_outlived(old)
 
 
 # --- pledges --------------------------------------------------------------------------------------
@@ -242,16 +258,16 @@ def test_only_an_earlier_epoch_is_outlived_and_only_after_a_comparison_of_catalo
 def test_eviction_names_what_its_pledges_lack():
     node = Node(zone="abroad")
     record = node.hold()
-    assert node.obstacle(record, Cause.KEEP) == guard.NO_HOLDER
-    assert node.obstacle(record, Cause.KEEP, "author") == guard.TOO_FEW
-    assert node.obstacle(record, Cause.KEEP, "lasting") == guard.LAST_OUTSIDE
+    assert node.obstacle(record, Cause.KEEP) == Unmet.NO_HOLDER
+    assert node.obstacle(record, Cause.KEEP, "author") == Unmet.TOO_FEW
+    assert node.obstacle(record, Cause.KEEP, "lasting") == Unmet.LAST_OUTSIDE
 
 
 def test_snapshot_of_a_deleted_database_needs_a_lasting_copy_and_its_pledge(node):
     record = node.hold(kind="games", by="here")
-    assert node.obstacle(record, Cause.SOURCE_DELETED, "lasting") == guard.TOO_FEW
+    assert node.obstacle(record, Cause.SOURCE_DELETED, "lasting") == Unmet.TOO_FEW
     node.copy_to("lasting", record)
-    assert node.obstacle(record, Cause.SOURCE_DELETED, "spot") == guard.ONLY_EPHEMERAL
+    assert node.obstacle(record, Cause.SOURCE_DELETED, "spot") == Unmet.ONLY_EPHEMERAL
     assert not node.obstacle(record, Cause.SOURCE_DELETED, "lasting")
 
 

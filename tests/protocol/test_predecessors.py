@@ -1,39 +1,30 @@
 """The kept predecessors of a JSON Lines file that is rotated many times."""
 
-from artifacts import Origin, manifest_of
-
 from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.protocol.core import CompareGames
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.replicas.inventory import Inventory, Versions
-from ringgossip.protocol.replicas.predecessors import INTERVAL, Predecessors
-
-AUTHOR = Origin()
+from ringgossip.protocol.replicas.predecessors import INTERVAL
+from tests.protocol.test_guard import Node
 
 
-class Holder:
+class Holder(Node):
     """A peer that keeps every version of one file."""
 
     def __init__(self) -> None:
-        self.inventory, self.now, self.expired_up_to = Inventory(), 0.0, 0
-        self.versions = Versions(self.inventory, lambda root: False)
+        super().__init__()
+        self.inventory, self.versions, self.predecessors = (
+            self.m.inventory,
+            self.m.versions,
+            self.m.predecessors,
+        )
+        self.now, self.expired_up_to = self.predecessors._due, 0
+        self.m.endings.is_outlived = lambda record: record.sequence <= self.expired_up_to
         self.games: dict[Record, set[int]] = {}
-        self.predecessors = Predecessors(
-            flags=PersistedFlags(),
-            inventory=self.inventory,
-            versions=self.versions,
-            is_outlived=lambda one: one.sequence <= self.expired_up_to,
-            now=0,
-        )
 
-    def add(self, *games: int) -> None:
-        number = len(self.games) + 1
-        metadata = {JSONL_EPOCH: str(number)}
-        record = AUTHOR.record(
-            manifest_of(1, str(number)), name="g.jsonl", sequence=number, metadata=metadata
-        )
+    def add(self, *games: int, **life: int) -> Record:
+        metadata = {JSONL_EPOCH: str(len(self.games) + 1)}
+        record = self.hold("g.jsonl", "games", metadata=metadata, keep=True, **life)
         self.games[record] = set(games)
-        self.versions.became_visible(record, True, self.now)
+        return record
 
     def held(self) -> list[int]:
         return sorted(record.sequence for record in self.inventory.versions())
@@ -65,3 +56,22 @@ def test_rotations_cost_linear_work_and_end_with_the_lifetime() -> None:
     holder.expired_up_to = 197
     holder.compare()
     assert holder.held() == [198, 200, 201]
+
+
+def test_claimed_predecessor_is_not_read_until_it_could_go() -> None:
+    holder = Holder()
+    first = holder.add(1)
+    holder.add(1, 2)
+    holder.versions.retain(first)
+    assert holder.compare() == 0
+    holder.versions.release(first)
+    assert holder.compare() and holder.held() == [2]
+
+
+def test_games_are_not_left_to_a_version_that_gc_is_to_remove() -> None:
+    holder = Holder()
+    holder.add(1, 2)
+    holder.add(2)
+    holder.add(3, since=1)
+    holder.compare()
+    assert holder.held() == [1, 2, 3]

@@ -180,13 +180,13 @@ def stored_unverified(patch: pytest.MonkeyPatch) -> None:
 
 def newest_dropped(patch: pytest.MonkeyPatch) -> None:
     """The newest version is dropped instead of the superseded one."""
-    drop_unpulled = Versions.drop_unpulled
+    drop_superseded = Versions.drop_superseded
 
-    def wrong(versions: Versions, now: float) -> Any:
-        _, gone = drop_unpulled(versions, now)
+    def wrong(versions: Versions, *arguments: Any) -> Any:
+        _, gone = drop_superseded(versions, *arguments)
         return [Drop(versions.visible(record.key) or record) for record in gone], gone
 
-    patch.setattr(Versions, "drop_unpulled", wrong)
+    patch.setattr(Versions, "drop_superseded", wrong)
 
 
 def replica_over_the_users_file(patch: pytest.MonkeyPatch) -> None:

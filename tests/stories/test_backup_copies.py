@@ -8,7 +8,7 @@ from ringgossip.events import ArtifactEvicted
 from ringgossip.filters import Filter
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.policy.eligibility import DiskUse
-from ringgossip.protocol.replicas.guard import OTHERS_GAMES
+from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
@@ -199,7 +199,7 @@ def test_forced_gc_takes_a_retired_holders_extract_only_once_its_source_has_ende
     world = fleet(3)
     source = publish_with(world, 3, "games", "g.db", 20)
     extract = publish_with(world, AUTHOR, "games", extract_name(source), 5, metadata={SOURCE_ORIGIN: "p3"})
-    for retired, obstacle in (("p1", OTHERS_GAMES), ("p3", "")):
+    for retired, obstacle in (("p1", Claim.OTHERS_GAMES), ("p3", None)):
         world.retire(retired, TRAINER)
         world.run(10.0)
         guard = core(world, TRAINER).machines.guard

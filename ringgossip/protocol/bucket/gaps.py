@@ -11,8 +11,8 @@ from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.held_step import HeldStep
 from ringgossip.protocol.bucket.successors import Presence, Successors
 from ringgossip.protocol.context import Context
+from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.earlier import is_replicated
-from ringgossip.protocol.replicas.inventory import Reason
 
 
 class Gaps:
@@ -100,11 +100,12 @@ class Gaps:
         """Return the versions that we hold for `versions`, unless the bucket has enough later ones."""
         if KINDS[newest.kind].live:
             return []
-        reasons = self._versions.reasons(newest.key)
-        known = (*reasons, *self._contents.records(newest.key))
+        held = self._versions.claims(newest.key)
+        known = (*held, *self._contents.records(newest.key))
         history = []
-        for record, reason in reasons.items():
+        for record, claims in held.items():
             later = {other.root for other in known if other.sequence > record.sequence}
-            if reason is Reason.HISTORY and len(later) < newest.life.versions:
+            is_history = Claim.HISTORY in claims and Claim.PREDECESSOR not in claims
+            if is_history and len(later) < newest.life.versions:
                 history.append(record)
         return history

@@ -17,8 +17,8 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.undo import Undo
 
@@ -73,14 +73,14 @@ class Choice:
         *,
         history: History,
         shared_storage: SharedStorage,
-        guard: Guard,
+        last_checkpoints: LastCheckpoints,
         undo: Undo,
         is_reading: Callable[[str, str, float], bool],
     ) -> None:
         self._membership = context.membership
         self._started_at = context.started_at
         self._is_reading = is_reading
-        self._guard = guard
+        self._last_checkpoints = last_checkpoints
         self._undo = undo
         self._name = context.name
         self._catalog = context.catalog
@@ -276,7 +276,7 @@ class Choice:
         if newest is None or is_bundle(newest) or self._undo.is_set_aside(newest.key):
             return None
         held = self.readable(newest)
-        return held if held is not None and self._guard.is_last_of_series(held) else None
+        return held if held is not None and self._last_checkpoints.is_last_of_series(held) else None
 
     def sidecars(self, record: Record) -> tuple[Record | None, Record | None]:
         """Return an artifact's newest listed bundle, and the newest local one that belongs to `record`."""

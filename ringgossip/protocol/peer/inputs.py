@@ -100,7 +100,7 @@ class PeerCore:
             return effects
         out, scope = m.schedule.wake(now)
         if scope is ALL:
-            dropped, gone = m.versions.drop_unpulled(now)
+            dropped, gone = m.versions.drop_superseded(now, m.guard.is_superseded)
             out += dropped
             for record in gone:
                 out += on_copies.no_longer_held(m, record, now)

@@ -57,12 +57,14 @@ from ringgossip.protocol.replicas.cleanups import CleanUps
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.protocol.replicas.endings import Endings
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.extraction import Extraction
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
+from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.predecessors import Predecessors
 from ringgossip.protocol.replicas.relaying import Relaying
@@ -221,6 +223,7 @@ class Machines:
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
+        self.endings = Endings(catalog, flags, versions, self._has_compared)
         self.replica_map = replica_map = ReplicaMap(
             inventory,
             rng,
@@ -266,7 +269,7 @@ class Machines:
             cluster, self.me, name, signer, now, settings, rng,
             membership, breakers, dialing, unsent, self.clock,
             catalog, flags, rules,
-            inventory, versions, replica_map, placement, serving, transfer,
+            inventory, versions, self.endings, replica_map, placement, serving, transfer,
         )  # fmt: skip
         self._build_catalog(self.context, restored)
         self._build_replicas(self.context, restored)
@@ -327,21 +330,24 @@ class Machines:
         """Construct the machines that repair, retain and verify copies, and the bucket."""
         self.shared_storage = SharedStorage(context)
         self.keep = KeepRules(context)
+        self.last_checkpoints = LastCheckpoints(context)
         self.guard: Guard = Guard(
             context,
-            caught_up=self._has_compared,
+            last_checkpoints=self.last_checkpoints,
             needs_successor=lambda key: self.extraction.needs_successor(key),
+            is_set_aside=lambda key: self.undo.is_set_aside(key),
+            is_undelivered=lambda record: self.needs.is_needed(record),
         )
-        self.undo = Undo(context, guard=self.guard, keep=self.keep)
-        self.expiry = Expiry(context, guard=self.guard, undo=self.undo, caught_up=self._has_compared)
-        self.predecessors = Predecessors(
-            flags=self.flags,
-            inventory=self.inventory,
-            versions=self.versions,
-            is_outlived=self.guard.is_outlived,
-            now=self.started_at,
+        self.undo: Undo = Undo(context, guard=self.guard, keep=self.keep)
+        self.expiry = Expiry(
+            context,
+            guard=self.guard,
+            last_checkpoints=self.last_checkpoints,
+            undo=self.undo,
+            caught_up=self._has_compared,
         )
-        self.stragglers = Stragglers(self.catalog, self.transfer, self.guard)
+        self.predecessors = Predecessors(context, self.guard)
+        self.stragglers = Stragglers(self.catalog, self.transfer, self.last_checkpoints)
         self.series = Series(self.catalog)
         self.retention_rules: RetentionRules = RetentionRules(
             context, series=self.series, authorship=self.authorship
@@ -400,7 +406,7 @@ class Machines:
         self.archiving = Archiving(
             self.catalog,
             is_needed=lambda record: (
-                bool(self.versions.reasons(record.key)) or self.bucket.uploads.awaits_end(record)
+                bool(self.versions.claims(record.key)) or self.bucket.uploads.awaits_end(record)
             ),
             is_busy=lambda key: self.authorship.is_busy(key) or self.stragglers.is_finishing(key),
         )
@@ -412,12 +418,12 @@ class Machines:
             context,
             history=self.history,
             shared_storage=self.shared_storage,
-            guard=self.guard,
+            last_checkpoints=self.last_checkpoints,
             undo=self.undo,
             is_reading=self.bucket.is_reading,
         )
         self.needs: DeliveryNeeds = DeliveryNeeds(context, self.choice)
-        self.explainer = Explainer(context, self.shared_storage)
+        self.explainer = Explainer(context, self.shared_storage, self.guard)
         self.fetching = Fetching(context, self.shared_storage)
         self.pending_offers = PendingOffers(restored.flags)
         self.offers = Offers(

@@ -142,7 +142,7 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
         may_return = leaving.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
         if not may_return and not m.catalog.is_unlisted(record.key):
             out += m.flags.evict(record)
-    if leaving.cause in (Cause.CONTAINED, Cause.EXTRACTED):
+    if leaving.cause is Cause.REDUNDANT:
         m.rules.predecessor_removed(now)
     out += m.earlier.removed(leaving) + no_longer_held(m, record, now)
     event = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)

@@ -24,8 +24,8 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, WantChanged
 from ringgossip.protocol.policy.eligibility import YES, No, Verdict
+from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.guard import Guard
-from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.retention import Retention
 
 _LEARNING: Final = 30.0  # seconds after the start to wait for the holdings of members that have no link
@@ -148,10 +148,12 @@ class Backups:
 
     def _goes_alone(self, record: Record) -> bool:
         """Return whether to propose a version now. The newest goes last: it takes its history along."""
-        reasons = self._versions.reasons(record.key)
-        if reasons[record] is Reason.NEWEST:
-            return Reason.HISTORY not in reasons.values() and Reason.LEASED not in reasons.values()
-        return reasons[record] in (Reason.HISTORY, Reason.PREDECESSOR)
+        claims = self._versions.claims_on(record)
+        if Claim.NEWEST not in claims:
+            return bool(claims & (Claim.HISTORY | Claim.PREDECESSOR))
+        older = self._versions.claims(record.key).values()
+        dependent = (other for other in older if not other & (Claim.NEWEST | Claim.PREDECESSOR))
+        return not any(other & (Claim.HISTORY | Claim.LEASED) for other in dependent)
 
     def _check(self, key: ArtifactKey, now: float) -> Out:
         """Download an artifact if we have become one of its holders, or propose our copy as a surplus."""

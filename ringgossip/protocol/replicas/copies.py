@@ -7,7 +7,7 @@ The caller supplies the evidence. Whatever gives up data counts only nodes that 
 another disk. A stop, a drain and the removal of a copy also wait for each holder's pledge, and `offload` for
 its hash of the file. Repair deletes nothing, so it counts leaving and recently lost holders too.
 
-Enough copies are necessary, but not sufficient: `guard.py` lists what else keeps a copy, such as a pin.
+Enough copies are necessary, but not sufficient: `claims.py` lists what else keeps a copy, such as a pin.
 """
 
 from collections.abc import Collection, Hashable, Iterable

@@ -27,6 +27,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, DrainAnswered, Out, Tell
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.weights import endangerment, quality_of
+from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.copies import (
     READABLE_BUCKET,
     Copy,
@@ -39,7 +40,6 @@ from ringgossip.protocol.replicas.earlier import EarlierVersions, is_replicated
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.handover import Handover
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.placement import StandIn
 from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.replicas.replica_map import PART, entries_of, entry_of, key_hash_of
@@ -217,13 +217,9 @@ class Drain:
         """Replace the items of an artifact by the versions that we hold now."""
         before = {item.record: item for item in run.items.get(key.hash, ())}
         items = run.items[key.hash] = []
-        for record, reason in self._context.versions.reasons(key).items():
-            if reason is Reason.LEASED and self._context.versions.visible(key) is None:
-                reason = Reason.HISTORY  # It may have been, until `keep:` evicted the newest version.
-            if reason is Reason.HISTORY and KINDS[key.kind].live:
-                continue  # Its successor has all its data.
-            if reason not in (Reason.LEASED, Reason.UNDO, Reason.PASSING):
-                is_exact = reason in (Reason.PREDECESSOR, Reason.HISTORY)
+        for record, claims in self._context.versions.claims(key).items():
+            is_exact = self._is_kept_exactly(record, claims)
+            if is_exact or claims & (Claim.NEWEST | Claim.ONLY_ONE_LEFT):
                 item = before.pop(record, None) or _Item(
                     record, self._repair.short_since(key, now), is_exact, self._is_own(record)
                 )
@@ -232,6 +228,16 @@ class Drain:
         for item in before.values():
             self._settle(run, item)
         self.changed(key.hash, now)
+
+    def _is_kept_exactly(self, record: Record, claims: Claim) -> bool:
+        """Return whether we keep an older version for which no later one can stand in."""
+        if Claim.PREDECESSOR in claims:
+            return True
+        if KINDS[record.kind].live:
+            return False  # Its successor has all its data.
+        # A leased version may have been history, until `keep:` evicted the newest one.
+        is_orphan = Claim.LEASED in claims and self._context.versions.visible(record.key) is None
+        return is_orphan or Claim.HISTORY in claims
 
     def _settle(self, run: _Run, item: _Item) -> None:
         for table in (run.short, run.pending, run.to_offer, run.window):
@@ -243,7 +249,7 @@ class Drain:
         newest = self._context.catalog.get(record.key)
         if newest is None:
             return True
-        if self._guard.ended(record) or self._guard.is_outlived(record):
+        if self._context.endings.ended(record) or self._context.endings.is_outlived(record):
             return self._is_own(record) or not self._context.flags.is_pinned(record.key)
         if record != newest and record.sequence == newest.sequence and not is_replicated(record):
             return True  # Its author has signed another version with this sequence.
@@ -267,7 +273,7 @@ class Drain:
         """Start over with a version if it turns out that no later one can stand in for it."""
         if item.is_exact or not is_replicated(item.record):
             return
-        is_kept = self._context.versions.reason(item.record) in (Reason.NEWEST, Reason.PREDECESSOR)
+        is_kept = self._context.versions.claims_on(item.record) & (Claim.NEWEST | Claim.PREDECESSOR)
         if is_kept and self._guard.needs_exact(item.record):
             item.is_exact = True
             item.asked.clear()
@@ -285,7 +291,8 @@ class Drain:
 
         It is handed over where possible, but fails no drain: it only names data that has items of its own.
         """
-        if self._context.versions.reason(item.record) is not Reason.HISTORY or is_replicated(item.record):
+        claims = self._context.versions.claims_on(item.record)
+        if Claim.HISTORY not in claims or Claim.PREDECESSOR in claims or is_replicated(item.record):
             return False
         newest = self._context.catalog.get(item.record.key) or item.record
         return any(target_of(record) or save_of(record) for record in (item.record, newest))
@@ -294,7 +301,7 @@ class Drain:
 
     def _wanted(self, record: Record) -> int:
         pushed = self._rules.plan(record.kind).copies if self._is_own(record) else 0
-        is_kept = self._context.versions.reason(record) is Reason.PREDECESSOR
+        is_kept = self._context.versions.is_predecessor(record)
         return max(1 if is_kept else 0, self._rules.settings.copies_of(record.kind), pushed)
 
     def _purpose(self, run: _Run, record: Record) -> Purpose:
@@ -416,7 +423,7 @@ class Drain:
 
     def _possible(self, item: _Item, holders: Iterable[PeerId]) -> set[Hashable]:
         """Return the failure domains that have a version or could get it."""
-        if self._guard.ended(item.record):
+        if self._context.endings.ended(item.record):
             return set()  # Only our pin keeps it, and no node would take it.
         members = (*self._placement.staying(holders), *self._receivers(item))
         domains: set[Hashable] = {member.place for member in members}

@@ -97,6 +97,7 @@ class EarlierVersions:
         self._unsent = context.unsent
         self._rules = context.rules
         self._versions = context.versions
+        self._endings = context.endings
         self._replica_map = context.replica_map
         self._placement = context.placement
         self._transfer = context.transfer
@@ -296,7 +297,7 @@ class EarlierVersions:
             return [], False
         if self._is_covered(record):
             code = "status" if self._rules.is_leaving else "present"  # A drain would count it.
-        elif record.sequence <= self._history.ended_at(newest) or self._guard.is_outlived(record):
+        elif record.sequence <= self._history.ended_at(newest) or self._endings.is_outlived(record):
             code = "expired"
         elif is_needed or (self._rules.settings.collects and self.wants(record)):
             code = refusal
@@ -402,7 +403,7 @@ class EarlierVersions:
         newest = self._catalog.get(record.key)
         if newest is None or self._catalog.unlisted(newest) or not is_replicated(record):
             return []
-        is_redundant = removal.cause in (Cause.CONTAINED, Cause.EXTRACTED)
+        is_redundant = removal.cause is Cause.REDUNDANT
         if not is_redundant and descent(record, newest) is Descent.CONTINUES:
             return []
         why = _REDUNDANT if is_redundant else _EVICTED

@@ -22,7 +22,9 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.cluster_clock import MAX_SKEW
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Expired, Out, RemoveCopy
-from ringgossip.protocol.replicas.guard import LAST_OF_SERIES, RELIED_ON, WITH_SUBJECT, Guard
+from ringgossip.protocol.replicas.claims import Claim
+from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.undo import Undo
 from ringgossip.protocol.timers import Deadlines
 
@@ -30,17 +32,26 @@ _SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many exp
 _RESWEEP: Final = 5.0  # seconds until a copy that a peer was downloading is tried again
 _OVERDUE: Final = 10.0  # seconds after which an expiry that waits for the clock is reported
 _BATCH: Final = 200  # replicas removed per sweep
+_ENDS_UNNOTICED: Final = Claim.PULLED | Claim.EARLIER_ARRIVING  # No input reports their end, so we poll.
 
 
 class Expiry:
     """The state machine for expiry by age and for the removal of expired replicas."""
 
-    def __init__(self, context: Context, *, guard: Guard, undo: Undo, caught_up: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        context: Context,
+        *,
+        guard: Guard,
+        last_checkpoints: LastCheckpoints,
+        undo: Undo,
+        caught_up: Callable[[], bool],
+    ) -> None:
         self._catalog = context.catalog
         self._clock = context.clock
         self._inventory = context.inventory
-        self._versions = context.versions
         self._guard = guard
+        self._last_checkpoints = last_checkpoints
         self._undo = undo
         self._rules = context.rules
         self._caught_up = caught_up
@@ -138,7 +149,7 @@ class Expiry:
     def _fuller_checkpoints(self) -> list[Problem]:
         """Only this node can report them: for their author, a successor that we have missed ended them."""
         kept = dict.fromkeys(record for records in self._kept_series.values() for record in records)
-        fuller = filter(self._guard.has_thinner_successor, filter(self._inventory.holds, kept))
+        fuller = filter(self._last_checkpoints.has_thinner_successor, filter(self._inventory.holds, kept))
         if not (names := sorted({record.name for record in fuller})):
             return []
         text = (
@@ -164,32 +175,30 @@ class Expiry:
     def _sweep(self, now: float) -> list[RemoveCopy]:
         """Return a batch of the expired replicas that the guard lets go, and schedule the next sweep."""
         removals: list[RemoveCopy] = []
-        obstacles: set[str] = set()
+        blocking = Claim.NONE
         self._kept_series.clear()
-        for record in self._inventory.versions():
-            if not self._is_expired(record.key):
-                continue
-            if self._undo.is_set_aside(record.key) and self._versions.visible(record.key) == record:
-                continue
+        expired = [record for record in self._inventory.versions() if self._is_expired(record.key)]
+        # Oldest first: removing the visible version first would make its predecessor the only one.
+        for record in sorted(expired, key=lambda record: record.sequence):
             removal = RemoveCopy(record, Cause.EXPIRED, "it has expired")
             obstacle = self._guard.obstacle(removal, now)
-            obstacles.add(obstacle)
-            if not obstacle:
+            if obstacle is None:
                 removals.append(removal)
-            elif obstacle == LAST_OF_SERIES:
-                for series in all_series(record):
+            elif isinstance(obstacle, Claim) and Claim.SET_ASIDE not in obstacle:
+                blocking |= obstacle
+                for series in all_series(record) if Claim.LAST_OF_SERIES in obstacle else ():
                     self._kept_series.setdefault(series, []).append(record)
-        self._sweep_at = now + self._until_next_sweep(len(removals), obstacles)
-        # Oldest first: removing the visible version first would make its predecessor the only one.
-        removals.sort(key=lambda removal: removal.record.sequence)
+            if len(removals) > _BATCH:
+                break
+        self._sweep_at = now + self._until_next_sweep(len(removals), blocking)
         return removals[:_BATCH]
 
-    def _until_next_sweep(self, removable: int, obstacles: set[str]) -> float:
+    def _until_next_sweep(self, removable: int, blocking: Claim) -> float:
         if removable > _BATCH:
             return _SWEEP_DELAY / 10
         # Sidecars may go after their file: it is removed in this sweep, or its download ends.
-        sidecars_wait = WITH_SUBJECT in obstacles and (removable or self._inventory.partial)
-        if RELIED_ON in obstacles or sidecars_wait:
+        sidecars_wait = Claim.SIDECARS in blocking and (removable or self._inventory.partial)
+        if blocking & _ENDS_UNNOTICED or sidecars_wait:
             return _SWEEP_DELAY if removable else _RESWEEP
         return NEVER
 

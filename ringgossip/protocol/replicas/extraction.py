@@ -25,7 +25,7 @@ from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
-from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.guard import Guard, Unmet, obstacle_text
 
 MIN_BYTES: Final = 2**20  # A smaller predecessor is not worth another artifact.
 # A trainer may get three extracts of one version: its own, the author's and a backup holder's.
@@ -98,7 +98,7 @@ class Extraction:
         if record.size < MIN_BYTES:
             return False
         newest = self._catalog.get(record.key)
-        if newest is None or self._guard.ended(record) or self._catalog.unlisted(record):
+        if newest is None or self._context.endings.ended(record) or self._catalog.unlisted(record):
             return False  # An extract would list its games again.
         if record.sequence >= newest.sequence or descent(record, newest) is Descent.FORKED:
             return False  # Its author has yet to learn of it from us.
@@ -225,8 +225,10 @@ class Extraction:
             self._overtaken.add(job.predecessor)
             return []
         removal = _removal(job.predecessor, job.successor, extract)
-        if obstacle := self._guard.obstacle(removal, now):
-            self.failed(job, obstacle, now, is_final=False)
+        # The guard would accept a later version instead, but the extract completes only this one.
+        is_lost = not self._context.inventory.holds(job.successor)
+        if obstacle := Unmet.NOT_CONTAINED if is_lost else self._guard.obstacle(removal, now):
+            self.failed(job, obstacle_text(obstacle), now, is_final=False)
             return []
         self._versions.release(job.successor)
         return [removal]
@@ -262,7 +264,7 @@ class Extraction:
             return []  # The source may have been published again while this peer was down.
         out: Out = []
         for record in self._versions.all_visible():
-            if record.origin == self._context.name and (ended := self._guard.source_ended(record)):
+            if record.origin == self._context.name and (ended := self._context.endings.source_ended(record)):
                 out += self._end(record, Life(expired=ended is Unlisted.EXPIRED), now)
         return out
 
@@ -270,6 +272,6 @@ class Extraction:
 def _removal(predecessor: Record, successor: Record, extract: Record | None) -> RemoveCopy:
     if extract is None:
         reason = f"all its rows are in version {successor.sequence}"
-        return RemoveCopy(predecessor, Cause.EXTRACTED, reason, within=(successor,))
+        return RemoveCopy(predecessor, Cause.REDUNDANT, reason, within=(successor,))
     reason = f"room is short, and its deleted rows are now in {extract.key.text}"
-    return RemoveCopy(predecessor, Cause.EXTRACTED, reason, within=(successor, extract))
+    return RemoveCopy(predecessor, Cause.REDUNDANT, reason, within=(successor, extract))

@@ -4,11 +4,10 @@ Uploads, downloads and the replica map share this table. A root is a content has
 or origins may have the same one.
 
 The newest version of an artifact is visible. An older one is stored as `name@sequence`, and is dropped once
-it has no `Reason` to stay.
+no claim (`claims.py`) keeps it.
 """
 
 from collections.abc import Callable, Container, Mapping
-from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
 from ringgossip.content.checkpoints import all_series, numbered_folders
@@ -17,25 +16,12 @@ from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
 from ringgossip.identity import PeerId
 from ringgossip.protocol.catalog.going_back import ends_of_runs
-from ringgossip.protocol.core import NEVER, Drop, Effect, Finalise, Notice
+from ringgossip.protocol.core import NEVER, Cause, Drop, Effect, Finalise, Notice
+from ringgossip.protocol.replicas.claims import Claim, blocking
 
-MAX_SUPERSEDED = 2
+MAX_SUPERSEDED = 2  # versions of one artifact that stay only because peers are downloading them
 LEASE = 600.0
 _RECHECK = 5.0
-
-
-class Reason(Enum):
-    """Why a version is held."""
-
-    NEWEST = auto()
-    PREDECESSOR = auto()  # Its successor may lack some of its data: see `content/descent.py`.
-    # It is among the last `life.versions` versions that this peer received. An author's own publications are
-    # not: they are the user's file, which the next version replaces.
-    HISTORY = auto()
-    LEASED = auto()  # A caller requested this exact version in the last `LEASE` seconds.
-    UNDO = auto()  # It is the previous version of a model from a shared folder: see `undo.py`.
-    ONLY_ONE_LEFT = auto()  # The newest version was lost.
-    PASSING = auto()  # It goes as soon as no peer is downloading it.
 
 
 class Inventory:
@@ -135,8 +121,9 @@ class Versions:
         self._store = store
         self._is_pulled = is_pulled
         self._visible: dict[ArtifactKey, Record] = {}
-        # The other versions held, each with the reason that it has apart from the history and leases.
-        self._older: dict[ArtifactKey, dict[Record, Reason]] = {}
+        # The other versions held, each with `PREDECESSOR`, `ONLY_ONE_LEFT` or no claim.
+        self._older: dict[ArtifactKey, dict[Record, Claim]] = {}
+        self._positions: dict[ArtifactKey, dict[Record, Claim]] = {}  # the cache of `_by_position`
         self._predecessors = 0
         self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
@@ -164,29 +151,37 @@ class Versions:
         """Return the newest complete version of every artifact held."""
         return list(self._visible.values())
 
-    def reasons(self, key: ArtifactKey) -> dict[Record, Reason]:
-        """Return every version of an artifact that is held, the newest first, each with why it stays."""
+    def claims(self, key: ArtifactKey) -> dict[Record, Claim]:
+        """Return every version of an artifact that is held, the newest first, each with `claims_on`."""
+        return {record: claims | self._lease_on(record) for record, claims in self._by_position(key).items()}
+
+    def claims_on(self, record: Record) -> Claim:
+        """Return the claims from a version's position and its lease. `Guard.claims` adds all others."""
+        return self._by_position(record.key).get(record, Claim.NONE) | self._lease_on(record)
+
+    def _lease_on(self, record: Record) -> Claim:
+        # Replication leases a version only so that it is not dropped before it has become a predecessor.
+        is_needed = record in self._leases and (record in self._requested or not self.is_predecessor(record))
+        return Claim.LEASED if is_needed else Claim.NONE
+
+    def _by_position(self, key: ArtifactKey) -> dict[Record, Claim]:
+        if key in self._positions:
+            return self._positions[key]
         visible = self._visible.get(key)
-        found = {} if visible is None else {visible: Reason.NEWEST}
-        if key in self._older:
-            history = self._history(key)
-            previous = self._previous(key)
-            for record, reason in self._older[key].items():
-                if reason is Reason.PREDECESSOR:
-                    found[record] = reason
-                elif record in history:
-                    found[record] = Reason.HISTORY
-                elif record in self._leases:
-                    found[record] = Reason.LEASED
-                else:
-                    found[record] = Reason.UNDO if record in previous else reason
+        found = {} if visible is None else {visible: Claim.NEWEST}
+        if key not in self._older:
+            return found
+        found |= self._older[key]
+        for record in (*self._history(key), *self._latest_predecessors(key)):
+            found[record] |= Claim.HISTORY
+        for record in self._previous(key):
+            found[record] |= Claim.UNDO
+        self._positions[key] = found
         return found
 
-    def reason(self, record: Record) -> Reason | None:
-        """Return why one version stays; None if it is not held."""
-        if self._older.get(record.key, {}).get(record) is Reason.PREDECESSOR:
-            return Reason.PREDECESSOR
-        return self.reasons(record.key).get(record)
+    def is_predecessor(self, record: Record) -> bool:
+        """Return whether a version is kept because its successor may lack some of its data."""
+        return self._older.get(record.key, {}).get(record) is Claim.PREDECESSOR
 
     def has_predecessors(self) -> bool:
         """Return whether any version is kept as a predecessor."""
@@ -198,10 +193,10 @@ class Versions:
 
     def predecessors_of(self, key: ArtifactKey) -> list[Record]:
         """Like `predecessors`, for one artifact."""
-        return [held for held, reason in self._older.get(key, {}).items() if reason is Reason.PREDECESSOR]
+        return [held for held, claim in self._older.get(key, {}).items() if claim is Claim.PREDECESSOR]
 
     def _superseded(self, key: ArtifactKey) -> list[Record]:
-        return [held for held, reason in self._older.get(key, {}).items() if reason is not Reason.PREDECESSOR]
+        return [held for held, claim in self._older.get(key, {}).items() if claim is not Claim.PREDECESSOR]
 
     def keep_when_superseded(self, record: Record) -> None:
         """Keep a version whatever its successor is, because some of its games were deleted since."""
@@ -225,7 +220,7 @@ class Versions:
     def is_comparison_stale(self, predecessor: Record, later: Record) -> bool:
         """Return whether games that were found in `later` may by now be only in the predecessor."""
         is_relied_on = self._relied_on.get(predecessor, 0) >= later.sequence
-        return is_relied_on and self.reason(later) is not Reason.PREDECESSOR
+        return is_relied_on and not self.is_predecessor(later)
 
     def is_to_keep(self, record: Record) -> bool:
         """Return whether `keep_when_superseded` applies to a version."""
@@ -269,10 +264,15 @@ class Versions:
 
     def held(self, key: ArtifactKey) -> list[Record]:
         """Return an artifact's retained versions, without those that only a peer's download keeps."""
-        return [record for record, reason in self.reasons(key).items() if reason is not Reason.PASSING]
+        return [
+            record for record, claims in self._by_position(key).items() if claims or record in self._leases
+        ]
 
     def _history(self, key: ArtifactKey) -> list[Record]:
-        """Return the superseded versions that the visible version's `life.versions` keeps."""
+        """Return the superseded versions that the visible version's `life.versions` keeps.
+
+        An author has no history of its own: its copy is the user's file, which the next version replaces.
+        """
         visible = self._visible.get(key)
         if visible is None or visible.life.versions <= 1:
             return []
@@ -284,8 +284,15 @@ class Versions:
                 distinct.setdefault(publication_of(record), record)
         return list(distinct.values())[1 : life.versions]
 
+    def _latest_predecessors(self, key: ArtifactKey) -> list[Record]:
+        """Return the predecessors that `life.versions` keeps, even if later versions have all their data."""
+        if (visible := self._visible.get(key)) is None:
+            return []
+        kept = sorted([*self.predecessors_of(key), visible], key=lambda record: -record.sequence)
+        return [record for record in kept[: visible.life.versions] if record is not visible]
+
     def previous_versions(self) -> list[Record]:
-        """Return the versions that stay as `Reason.UNDO`, or will once their lease ends."""
+        """Return the versions that have the claim `UNDO`."""
         return [record for key in self._older for record in self._previous(key)]
 
     def from_earlier_runs(self) -> list[Record]:
@@ -322,20 +329,34 @@ class Versions:
         """Return whether a caller has recently requested this exact version."""
         return record in self._leases
 
-    def is_requested(self, record: Record) -> bool:
-        """Return whether a version is leased for a program, which may be about to open its file."""
-        return record in self._requested
+    def is_pulled(self, record: Record) -> bool:
+        """Return whether a job is reading a version, or a peer is downloading it and may finish."""
+        if record in self._inventory.retained:
+            return True
+        if not self._is_pulled(record.root):
+            return False
+        if self.claims_on(record):
+            return True
+        # Slow peers could each hold another version of a 50 GB database, and so fill our disk.
+        unclaimed = [held for held, claims in self.claims(record.key).items() if not claims]
+        return record in [held for held in unclaimed if self._is_pulled(held.root)][-MAX_SUPERSEDED:]
 
-    def awaits_neighbour(self, record: Record) -> bool:
-        """Return whether a version was just fetched, and more predecessors of its artifact are coming."""
+    def awaits_earlier(self, record: Record) -> bool:
+        """Return whether a predecessor that is on its way needs this version.
+
+        It shares the file of an unclaimed version with the same content. And one that was just fetched gets a
+        smaller extract if it waits for its neighbours.
+        """
         expected = self._inventory.as_predecessors
-        return record in self._leases and any(coming.key == record.key for coming in expected)
+        if record in self._leases:
+            return any(coming.key == record.key for coming in expected)
+        return any(coming.root == record.root for coming in expected) and not self.claims_on(record)
 
     def stays(self, entry: bytes) -> Record | None:
         """Return the exact version that an entry names, if it is held and not about to be dropped."""
         for record in self._inventory.with_content(entry[40:]):
             if (record.key.hash, record.sequence) == (entry[:32], int.from_bytes(entry[32:40])):
-                passing = self._older.get(record.key, {}).get(record) not in (None, Reason.PREDECESSOR)
+                passing = self._older.get(record.key, {}).get(record) not in (None, Claim.PREDECESSOR)
                 return None if passing and record not in self._history(record.key) else record
         return None
 
@@ -376,7 +397,7 @@ class Versions:
         if record in self._inventory.as_predecessors:
             self.keep_when_superseded(record)
         if before is None:
-            self._mark(record.key, Reason.PASSING, now)  # None of them is the only one left any more.
+            self._mark(record.key, Claim.NONE, now)  # None of them is the only one left any more.
             return None
         if before.sequence == record.sequence:
             self._inventory.remove(before)
@@ -388,24 +409,24 @@ class Versions:
 
     def _add_older(self, record: Record, is_predecessor: bool, now: float) -> None:
         self._remove_older(record)
-        self._older.setdefault(record.key, {})[record] = (
-            Reason.PREDECESSOR if is_predecessor else Reason.PASSING
-        )
+        self._older.setdefault(record.key, {})[record] = Claim.PREDECESSOR if is_predecessor else Claim.NONE
         self._predecessors += is_predecessor
         if not is_predecessor:
             self._check(record.key, now)
 
     def _remove_older(self, record: Record) -> None:
+        self._positions.pop(record.key, None)
         older = self._older.get(record.key, {})
-        self._predecessors -= older.pop(record, None) is Reason.PREDECESSOR
+        self._predecessors -= older.pop(record, None) is Claim.PREDECESSOR
         if not older:
             self._older.pop(record.key, None)
 
-    def _mark(self, key: ArtifactKey, reason: Reason, now: float) -> None:
-        """Give all superseded versions of an artifact this reason."""
+    def _mark(self, key: ArtifactKey, claim: Claim, now: float) -> None:
+        """Give all superseded versions of an artifact this claim."""
+        self._positions.pop(key, None)
         for record in self._superseded(key):
-            self._older[key][record] = reason
-            if reason is Reason.PASSING:
+            self._older[key][record] = claim
+            if not claim:
                 self._check(key, now)
 
     def _check(self, key: ArtifactKey, when: float) -> None:
@@ -420,10 +441,15 @@ class Versions:
         self._remove_older(record)
         if self._visible.get(key) == record:
             del self._visible[key]
-            self._mark(key, Reason.PASSING if let_go else Reason.ONLY_ONE_LEFT, 0.0)
+            self._mark(key, Claim.NONE if let_go else Claim.ONLY_ONE_LEFT, 0.0)
 
-    def drop_unpulled(self, now: float) -> tuple[list[Effect | Notice], list[Record]]:
-        """Drop superseded versions that nothing keeps; return effects and what is no longer held."""
+    def drop_superseded(
+        self, now: float, may_go: Callable[[Record, float], bool]
+    ) -> tuple[list[Effect | Notice], list[Record]]:
+        """Drop the versions that no claim keeps; return effects and what is no longer held.
+
+        `may_go` is the guard's verdict. We learn when our own claims end, and poll for the others.
+        """
         if now < self._check_at:
             return [], []
         self._end_leases(now)
@@ -431,11 +457,13 @@ class Versions:
         self._unsettled = {}
         gone: list[Record] = []
         for key in keys:
-            passing = [record for record, reason in self.reasons(key).items() if reason is Reason.PASSING]
-            in_use = self._in_use(passing)
-            gone += [record for record in passing if record not in in_use]
-            if in_use:
-                self._check(key, now + _RECHECK)
+            for record, claims in self.claims(key).items():
+                if blocking(claims, Cause.SUPERSEDED):
+                    continue
+                if may_go(record, now):
+                    gone.append(record)
+                else:
+                    self._check(key, now + _RECHECK)
         for record in gone:
             self.lost(record)
         return [Drop(record) for record in gone], gone
@@ -446,14 +474,6 @@ class Versions:
             self._requested.discard(record)
             self._unsettled[record.key] = None
         self._check_at = next(iter(self._leases.values()), NEVER)
-
-    def _in_use(self, passing: list[Record]) -> list[Record]:
-        """Return the versions that a peer or the bucket is reading, or whose file a download will share."""
-        pulled = [record for record in passing if self._is_pulled(record.root)]
-        uploading = [record for record in passing if record in self._inventory.retained]
-        expected = self._inventory.as_predecessors
-        shared = [record for record in passing if any(record.root == coming.root for coming in expected)]
-        return pulled[-MAX_SUPERSEDED:] + uploading + shared
 
     def drop_overwritten(self, key: ArtifactKey, root: bytes) -> list[Record]:
         """Drop our own superseded publications with this root: their file has been overwritten."""

@@ -10,14 +10,15 @@ those of JSON Lines, also go when they are older than the artifact's lifetime, w
 version.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from typing import Final, NamedTuple
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, CompareGames, GameId, Out, RemoveCopy
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.replicas.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.claims import blocking, claims_text
+from ringgossip.protocol.replicas.guard import Guard
 
 INTERVAL: Final = 10.0
 _REMEDY: Final = "`withdraw --up-to` on its author, and then `gc --force`, remove it"
@@ -53,29 +54,23 @@ _Round = Generator[RemoveCopy | CompareGames, _Compared, None]
 class Predecessors:
     """The state machine that compares kept predecessors, one at a time, and proposes their removal."""
 
-    def __init__(
-        self,
-        *,
-        flags: PersistedFlags,
-        inventory: Inventory,
-        versions: Versions,
-        is_outlived: Callable[[Record], bool],
-        now: float,
-    ) -> None:
-        self._flags = flags
-        self._inventory = inventory
-        self._versions = versions
-        self._is_outlived = is_outlived
-        self._stays: dict[Record, Stays] = {}
+    def __init__(self, context: Context, guard: Guard) -> None:
+        self._inventory = context.inventory
+        self._versions = context.versions
+        self._endings = context.endings
+        self._guard = guard
+        self._stays: dict[Record, Stays] = {}  # by the last comparison
+        self._claimed: dict[Record, Stays] = {}  # those that this round did not compare
         self._round: _Round | None = None
-        self._now = now
-        self._due = now + INTERVAL
+        self._now = context.started_at
+        self._due = context.started_at + INTERVAL
 
     def kept(self) -> list[tuple[Record, Stays]]:
         """Return the kept predecessors of databases, and offloaded files, each with why it stays."""
         unknown = Stays("it has not been compared yet")
+        known = self._stays | self._claimed
         return [
-            (record, _OFFLOADED if record.life.offloaded else self._stays.get(record, unknown))
+            (record, _OFFLOADED if record.life.offloaded else known.get(record, unknown))
             for record in self._records()
         ]
 
@@ -111,6 +106,7 @@ class Predecessors:
         by_key: dict[ArtifactKey, list[Record]] = {}
         kept = self._records()
         self._stays = {record: self._stays[record] for record in kept if record in self._stays}
+        self._claimed = {}
         for record in kept:
             by_key.setdefault(record.key, []).append(record)
         for records in by_key.values():
@@ -129,18 +125,20 @@ class Predecessors:
         visible = self._versions.visible(record.key)
         if visible is None or not self._inventory.holds(record):
             return
-        later_versions = newer + (visible.sequence > record.sequence)
-        if self._flags.is_pinned(record.key):
-            self._stays[record] = Stays("the artifact is pinned")
-        elif later_versions < visible.life.versions:
-            self._stays[record] = Stays(f"its author keeps {visible.life.versions} versions")
-        elif self._is_outlived(record):
-            yield self._removal(record, Cause.OUTLIVED, "it has expired")
+        claims = self._guard.claims(record, self._now)
+        cause = Cause.OUTLIVED if self._endings.is_outlived(record) else Cause.REDUNDANT
+        if obstacle := blocking(claims, cause):
+            # A comparison reads whole files, so it waits until its result could be used.
+            self._claimed[record] = Stays(claims_text(obstacle))
+        elif cause is Cause.OUTLIVED:
+            yield self._removal(record, cause, "it has expired")
         elif record.life.offloaded or record.is_folder:
             self._stays[record] = Stays(FORKED)
         else:
-            held = [sibling for sibling in siblings if sibling != record and self._inventory.holds(sibling)]
-            yield from self._compare(record, visible, held, is_recent=newer < _NEIGHBOURS)
+            others = [
+                other for other in siblings if other != record and self._guard.can_stand_in(other, record)
+            ]
+            yield from self._compare(record, visible, others, is_recent=newer < _NEIGHBOURS)
 
     def _compare(self, record: Record, visible: Record, siblings: list[Record], *, is_recent: bool) -> _Round:
         """Compare a predecessor with the other versions, unless its witness shows that it must stay."""
@@ -158,7 +156,7 @@ class Predecessors:
 
         if found == _CONTAINED:
             reason = "all that it holds is in another version here"
-            yield self._removal(record, Cause.CONTAINED, reason, others)
+            yield self._removal(record, Cause.REDUNDANT, reason, others)
         elif found.problem:
             reason = f"it cannot be compared: {found.problem}"
             self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)

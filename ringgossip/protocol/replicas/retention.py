@@ -19,8 +19,9 @@ from ringgossip.identity import PeerId
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Cause, Effect, NeedLink, Out, RemoveCopy, Send, SendPledges
+from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
-from ringgossip.protocol.replicas.guard import LAST_OUTSIDE, NO_HOLDER, ONLY_EPHEMERAL, TOO_FEW, Guard
+from ringgossip.protocol.replicas.guard import LACKS_HOLDERS, Guard, Obstacle, Unmet, obstacle_text
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.placement import StandIn
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
@@ -30,13 +31,13 @@ _SOON = 2.0  # seconds until the next scan after `keep:` changed
 _TIMEOUT = 10.0  # seconds that holders have to answer
 _MAX_PENDING = 200  # evictions waiting for pledges at one time
 _DIALED = 3  # holders to connect to, if none is linked
-_UNDELIVERED = "`deliver:` still needs it"
-_LACKS_HOLDERS = (NO_HOLDER, TOO_FEW, ONLY_EPHEMERAL, LAST_OUTSIDE)
-_REMEDIES = {
-    LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
-    ONLY_EPHEMERAL: "add a lasting node or a bucket that takes it, or let it expire with `retention:`",
-    _UNDELIVERED: "see the problem of that delivery",
+_REMEDIES: dict[Obstacle, str] = {
+    Unmet.LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
+    Unmet.ONLY_EPHEMERAL: "add a lasting node or a bucket that takes it, or let it expire with `retention:`",
+    Claim.UNDELIVERED: "see the problem of that delivery",
+    Claim.REVOKED_GAMES: "withdraw them, or raise the limit",
 }
+_NEEDS_USER = Claim.UNDELIVERED | Claim.REVOKED_GAMES  # Other claims end by themselves, or exempt the copy.
 
 
 @dataclass(slots=True, eq=False)
@@ -67,7 +68,7 @@ class Retention:
         self._placement = context.placement
         self._rng = context.rng
         self._leaving: dict[bytes, _Eviction] = {}  # evictions that wait for pledges, by version entry
-        self._blocked: dict[Record, tuple[str, bool]] = {}  # -> (obstacle, whether the last scan saw it too)
+        self._blocked: dict[Record, tuple[Obstacle, bool]] = {}  # The flag: the last scan saw it too.
         self._scan_at = context.started_at + context.settings.replicas.evict_interval * (
             0.5 + context.rng.random()
         )
@@ -84,9 +85,9 @@ class Retention:
     def lacks_holders(self, removal: RemoveCopy, now: float) -> bool:
         """Return whether a removal would have too few pledges even if every holder gave one."""
         stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
-        return self._obstacle(removal, stand_ins, now) in _LACKS_HOLDERS
+        return self._obstacle(removal, stand_ins, now) in LACKS_HOLDERS
 
-    def _obstacle(self, removal: RemoveCopy, pledged: Iterable[PeerId], now: float) -> str:
+    def _obstacle(self, removal: RemoveCopy, pledged: Iterable[PeerId], now: float) -> Obstacle | None:
         return self._guard.obstacle(replace(removal, holders=tuple(pledged)), now)
 
     def release(self, removal: RemoveCopy, now: float) -> Out:
@@ -149,8 +150,8 @@ class Retention:
         for record, reason in self._beyond():
             if len(self._leaving) >= _MAX_PENDING:
                 break
-            if self._needs().is_needed(record):
-                self._blocked[record] = _UNDELIVERED, record in before
+            if lasting := self._guard.claims(record, now) & _NEEDS_USER:
+                self._blocked[record] = next(iter(lasting)), record in before
                 continue
             if record.key in growing:
                 continue
@@ -158,20 +159,21 @@ class Retention:
                 out += self.release(RemoveCopy(record, Cause.KEEP, reason), now)
             at_best = RemoveCopy(record, Cause.KEEP, reason, tuple(self._guard.other_holders(record)))
             obstacle = self._guard.obstacle(at_best, now)
-            if obstacle in _LACKS_HOLDERS:
+            if obstacle is not None and obstacle in LACKS_HOLDERS:
                 self._blocked[record] = obstacle, record in before
         return out
 
     def problems(self) -> list[Problem]:
         """Return a problem for each obstacle that has kept `keep:` from evicting copies in two scans."""
-        blocked: dict[str, list[Record]] = {}
+        blocked: dict[Obstacle, list[Record]] = {}
         for record, (obstacle, is_lasting) in self._blocked.items() if self._rules.settings.keep else ():
-            if is_lasting or obstacle == ONLY_EPHEMERAL:
+            if is_lasting or obstacle is Unmet.ONLY_EPHEMERAL:
                 blocked.setdefault(obstacle, []).append(record)
         return [
             problem(
                 "keep_blocked",
-                f"`keep:` cannot evict {names_text([record.key.text for record in records])}: {obstacle}",
+                f"`keep:` cannot evict {names_text([record.key.text for record in records])}: "
+                f"{obstacle_text(obstacle)}",
                 _REMEDIES.get(obstacle) or self._remedy(records),
             )
             for obstacle, records in blocked.items()

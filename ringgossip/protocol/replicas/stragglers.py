@@ -12,7 +12,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
 
 _CHECK: Final = 5.0
 
@@ -20,10 +20,10 @@ _CHECK: Final = 5.0
 class Stragglers:
     """The state machine for the downloads that outlive their artifact's expiry."""
 
-    def __init__(self, catalog: Catalog, transfer: Transfer, guard: Guard) -> None:
+    def __init__(self, catalog: Catalog, transfer: Transfer, last_checkpoints: LastCheckpoints) -> None:
         self._catalog = catalog
         self._transfer = transfer
-        self._guard = guard
+        self._last_checkpoints = last_checkpoints
         self._finishing: dict[int, Record] = {}  # by series
         self._due = NEVER
 
@@ -50,7 +50,7 @@ class Stragglers:
         return any(record.key == key for record in self._finishing.values())
 
     def _may_finish(self, record: Record, now: float) -> bool:
-        is_wanted = not is_bundle(record) and self._guard.is_last_of_series(record)
+        is_wanted = not is_bundle(record) and self._last_checkpoints.is_last_of_series(record)
         return is_wanted and self._transfer.is_progressing(record, now)
 
     def _stop(self, record: Record, now: float) -> Out:

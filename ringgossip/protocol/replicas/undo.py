@@ -3,7 +3,7 @@
 A shared folder guesses that a new file is good, and a mirror that a deleted one is replaced. The author marks
 such a step as `Life.undoable`, and each holder then keeps what it had before:
 
-- the *previous version* of the name (`Reason.UNDO` in `inventory.py`);
+- the *previous version* of the name (`Claim.UNDO`);
 - the version that an older file replaced, and the last before each of the author's latest starts
   (`protocol/catalog/going_back.py`);
 - the last checkpoint that the mirror ended in each series. Expiry *sets it aside* instead of removing it.

@@ -17,7 +17,6 @@ from ringgossip.identity.member import MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.eligibility import may_push
-from ringgossip.protocol.replicas.inventory import Reason
 
 _MAX_VERSIONS: Final = 64  # per artifact; beyond that, neighbours are merged, which can only overstate a lag
 
@@ -76,7 +75,7 @@ class UnsentVersions:
         return key not in self.artifacts() or self._last_sent.get(key, 0) >= sequence
 
     def _is_sent(self, record: Record) -> bool:
-        if self._context.versions.reason(record) is Reason.PREDECESSOR:
+        if self._context.versions.is_predecessor(record):
             return bool(self._placement.confirmed(record) or self._placement.in_bucket(record))
         return bool(self._context.replica_map.confirmed(record)) or self._placement.bucket.has(record)
 

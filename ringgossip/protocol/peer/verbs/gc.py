@@ -1,17 +1,19 @@
 """`gc`: remove the copies of artifacts that have ended, as far as the guard allows."""
 
+from dataclasses import replace
+from itertools import filterfalse
 from typing import Final
 
 from ringgossip.content.record import Record
+from ringgossip.content.sidecars import is_bundle
 from ringgossip.protocol.core import Cause, Out, RemoveCopy
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.replicas import guard
+from ringgossip.protocol.replicas.guard import obstacle_text
 from ringgossip.protocol.requests.answers import GcRequest, GcRow
 from ringgossip.protocol.requests.tasks import Pause, Task
 
 FORCE: Final = "--force removes it"
 _PLEDGE_SECONDS: Final = 10.0  # How long each batch waits for other nodes to promise to keep their copies.
-_DESPITE_FORCE: Final = (guard.PINNED, guard.LISTED, guard.OTHERS_GAMES, guard.KEPT_GAMES)
 _BATCH: Final = 200
 _REASON: Final = "`gc` removed it"
 
@@ -20,16 +22,22 @@ def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
     """Return a row for each copy of an artifact that has ended."""
     # Remove old versions first. Otherwise an outdated version could be left as the only local one.
     held = sorted(m.inventory.versions(), key=lambda record: record.sequence)
-    ended = [record for record in held if m.guard.ended(record) and record not in request.users_files]
+    ended = [record for record in held if m.endings.ended(record) and record not in request.users_files]
+    # Sidecars can go only after their file.
+    files, bundles = list(filterfalse(is_bundle, ended)), list(filter(is_bundle, ended))
     rows: list[GcRow] = []
-    for start in range(0, len(ended), _BATCH):
+    for records in (*_batches(files), *_batches(bundles)):
         batch = [
-            GcRow(record, m.versions.visible(record.key) == record, m.guard.ended(record))
-            for record in ended[start : start + _BATCH]
+            GcRow(record, m.versions.visible(record.key) == record, m.endings.ended(record))
+            for record in records
         ]
         staying = yield from _remove(m, [row.record for row in batch], request)
         rows += [row._replace(obstacle=staying.get(row.record, "")) for row in batch]
     return rows
+
+
+def _batches(records: list[Record]) -> list[list[Record]]:
+    return [records[start : start + _BATCH] for start in range(0, len(records), _BATCH)]
 
 
 def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[Record, str]]:
@@ -38,8 +46,10 @@ def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[R
 
     def obstacle(record: Record) -> str:
         removal = RemoveCopy(record, cause, _REASON, tuple(m.guard.other_holders(record)))
-        why = m.guard.obstacle(removal, m.tasks.now)
-        return why if why in _DESPITE_FORCE or not why else f"{why}; {FORCE}"
+        if despite_force := m.guard.obstacle(replace(removal, cause=Cause.FORCED_GC), m.tasks.now):
+            return obstacle_text(despite_force)
+        found = m.guard.obstacle(removal, m.tasks.now)
+        return f"{obstacle_text(found)}; {FORCE}" if found else ""
 
     batch = list(filter(m.inventory.holds, batch))
     staying = {record: why for record in batch if (why := obstacle(record))}
@@ -51,5 +61,5 @@ def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[R
             out += m.retention.release(RemoveCopy(record, cause, _REASON), m.tasks.now)
         yield Pause(out, deadline)
     return staying | {
-        removal: obstacle(removal) or f"no other node pledged to keep it; {FORCE}" for removal in pending
+        record: obstacle(record) or f"no other node pledged to keep it; {FORCE}" for record in pending
     }
