@@ -269,6 +269,15 @@ def test_copied_model_becomes_a_backup_when_the_next_version_arrives(site: Site)
     assert site.tree() == {"m.pth": b"two", ".ringgossip-backup.m.pth.superseded": b"one"}
 
 
+def test_second_backup_leaves_the_first_alone(site: Site) -> None:
+    site.folder.mkdir()
+    (site.folder / ".ringgossip-backup.m.pth.superseded").write_bytes(b"first")
+    (site.folder / "m.pth").write_bytes(b"one")
+    assert not site.deliver(b"one")
+    assert site.deliver(b"two")
+    assert sorted(site.tree().values()) == [b"first", b"one", b"two"]
+
+
 def test_copied_model_stays_once_the_user_has_changed_it(site: Site) -> None:
     site.folder.mkdir()
     (site.folder / "m.pth").write_bytes(b"one")

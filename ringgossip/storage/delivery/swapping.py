@@ -77,9 +77,10 @@ def _backup_stem(path: Path) -> str:
     return BACKUP + os.fsencode(path.name)[:_MAX_BACKUP_STEM].decode(errors="ignore")
 
 
-def _backup_path(path: Path) -> Path:
-    """Return a free, hidden name that ends in a time, so that no pattern for the original matches it."""
-    name = f"{_backup_stem(path)}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+def _backup_path(path: Path, is_superseded: bool = False) -> Path:
+    """Return a free, hidden name with a suffix of ours, so that no pattern for the original matches it."""
+    suffix = "superseded" if is_superseded else time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    name = f"{_backup_stem(path)}.{suffix}"
     names = (path.with_name(f"{name}.{number}" if number else name) for number in count())
     return next(free for free in names if not os.path.lexists(free))
 
@@ -94,16 +95,11 @@ def _rescue(taken: Path, path: Path) -> Path:
 def back_up(
     path: Path, journals: Iterable[str] = (), keep_name: bool = False, is_superseded: bool = False
 ) -> None:
-    """Rename a user's file to a backup.
+    """Rename a user's file to a backup. It never replaces an earlier one, which may by now be the last copy.
 
     With `keep_name` it also keeps its name where hard links work, so that it can be replaced atomically.
-    A superseded file is safe on other nodes, so its name has only one such backup.
     """
-    if is_superseded and len(os.fsencode(path.name)) <= _MAX_BACKUP_STEM:  # Longer names may share a stem.
-        backup = path.with_name(f"{_backup_stem(path)}.superseded")
-        remove_all(backup)
-    else:
-        backup = _backup_path(path)
+    backup = _backup_path(path, is_superseded)
     try:
         if keep_name:
             os.link(path, backup, follow_symlinks=False)
