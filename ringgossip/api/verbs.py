@@ -180,10 +180,11 @@ class Verbs:
         """
 
     @waiting()
-    def expire(self, path: FilePath, *, timeout: Seconds = 60.0) -> dict[str, Any]:
+    def expire(self, path: FilePath, *, dry_run: bool = False, timeout: Seconds = 60.0) -> dict[str, Any]:
         """Expire what was deleted from a mirrored folder, without waiting for successors.
 
-        All nodes delete their copies. Pinned and offloaded names stay.
+        All nodes delete their copies. Pinned and offloaded names stay. A dry run only lists the names, as
+        `would_expire`.
         """
 
     @waiting()

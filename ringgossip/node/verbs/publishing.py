@@ -192,13 +192,19 @@ class PublishingVerbs:
             self._engine, await self._publisher.withdraw(key, trio.current_time() + timeout, up_to=up_to)
         )
 
-    async def expire(self, path: str | os.PathLike[str], *, timeout: float = 60.0) -> dict[str, Any]:
+    async def expire(
+        self, path: str | os.PathLike[str], *, dry_run: bool = False, timeout: float = 60.0
+    ) -> dict[str, Any]:
         """Expire what was deleted from a mirrored folder, without waiting for successors."""
         self._engine.require_open()
         if not (mirrors := self._shares.mirrors(Path(path))):
             raise UsageError(f"{path} is not mirrored: name a folder of --mirror, or with `mirror: true`")
         with trio.move_on_after(timeout):
             await self._shares.scan(Path(path))  # The user may have deleted the files a moment ago.
+            if dry_run:
+                now = trio.current_time()
+                keys = {record.key.text for names in mirrors for record in names.mirror.expirable(now)}
+                return {"expired": [], "would_expire": sorted(keys)}
             return {"expired": sorted([key for names in mirrors for key in await names.expire_deleted()])}
         raise TimedOut(f"not all deleted names of {path} have expired yet: see `ringgossip status`")
 
