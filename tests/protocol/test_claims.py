@@ -363,6 +363,15 @@ def test_expired_copy_goes_soon_after_its_last_download(node):
     assert [removal.record for removal in node.m.expiry.wake(node.m.expiry.next_wakeup())] == [record]
 
 
+def test_pledge_from_before_its_expiry_does_not_keep_a_checkpoint_that_is_set_aside(node):
+    record = pledged(node, node.hold(series=SERIES))
+    node.count_out(record, undoable=True)
+    node.hold("b", series=SERIES)
+    node.m.expiry.check(record, 0.0)
+    node.m.expiry.wake(1.0)
+    assert node.guard.claims(record, 1.0) == Claim.SET_ASIDE | Claim.NEWEST
+
+
 def test_history_follows_each_new_version(node):
     first = history(node)
     assert node.guard.claims(first, 0.0) == Claim.HISTORY

@@ -114,6 +114,10 @@ class Guard:
         pledges[entry_of(record)] = until
         return True
 
+    def end_pledge(self, record: Record) -> None:
+        """Forget our pledge of a copy, because a removal has overridden it."""
+        self._pledges.pop(entry_of(record), None)
+
     def collector_read(self, records: Iterable[Record]) -> None:
         """Set the versions that the local collector has read."""
         self._collected = dict.fromkeys(records)

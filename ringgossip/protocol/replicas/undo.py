@@ -81,6 +81,8 @@ class Undo:
         if (is_bundle(record) or self._versions.is_ours(record)) and not self._versions.is_leased(record):
             return [removal]
         self._ends[record.key] = end
+        # Otherwise all that we had pledged to a draining trainer would pile up here for ten minutes.
+        self._guard.end_pledge(record)
         self.changed(now)
         return [
             flag_rows.store_set_aside(record.key, end.sequence),
