@@ -9,6 +9,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -16,6 +17,7 @@ from typing import Any, Final
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import is_jsonl_name
+from ringgossip.filters import Globs
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
@@ -44,7 +46,12 @@ def reason(error: OSError | RuntimeError) -> str:
 
 def selection_of(share: ShareFolder) -> Selection:
     """Return the compiled patterns of a `share:` entry."""
-    return Selection(share.match, share.exclude)
+    return _compiled(share.match, share.exclude)
+
+
+@lru_cache(maxsize=256)  # Each scan needs them, and compiling takes longer than scanning a small folder.
+def _compiled(match: Globs, exclude: tuple[str, ...]) -> Selection:
+    return Selection(match, exclude)
 
 
 def shared_as(shares: Iterable[ShareFolder], kind: str, path: Path) -> dict[str, Any]:
