@@ -14,7 +14,8 @@ from ringgossip.errors import OperationFailed, TimedOut
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search import virtual_time
 from tests.search.machine import Machine
-from tests.search.test_delivering import MODELS, TRAINER, Start, everything, on, rest, save, tree
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, TRAINER, Start, everything, on, save, tree
 
 pytestmark = pytest.mark.linux
 SLOW = {"send_bytes_per_second": 100_000}
@@ -43,12 +44,12 @@ def problems(machine: Machine) -> dict[str, str]:
 async def write(run: Run, name: str, content: bytes) -> None:
     (run.folder / name).write_bytes(content)
     virtual_time.touch(run.folder / name)
-    await trio.sleep(REST)
+    await until_quiet(REST)
 
 
 async def restart(run: Run) -> None:
     await run.nursery.start(run.a.run)
-    await trio.sleep(REST)
+    await until_quiet(REST)
 
 
 # --- a save is judged by its predecessor ----------------------------------------------------------
@@ -77,7 +78,7 @@ async def test_thinner_save_under_the_same_name_needs_the_user(run: Run) -> None
     await run.save("checkpoint_1/weights", delete="checkpoint_1/optimizer", size=90)
     assert files(run) == {*full("checkpoint_1")} and "checkpoint_1" in run.problem("not_published")
     await run.a.peer.publish("models", run.folder / "checkpoint_1")
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert files(run) == {"checkpoint_1/weights"} and not run.problem("not_published")
 
 
@@ -137,7 +138,7 @@ async def test_zeros_may_follow_zeros(run: Run) -> None:
 def test_thinner_folder_of_another_rank_displaces_nothing(tmp_path, delay):
     @on(a={"share": TRAINER["share"]}, b=TRAINER, c={"deliver": [MODELS]})
     async def story(start: Start, a, b, c) -> None:
-        await rest()
+        await until_quiet()
         async with trio.open_nursery() as ranks:
             ranks.start_soon(save, b, "models/c-1/random_0", "models/c-1/weights")
             await trio.sleep(delay)
@@ -150,7 +151,7 @@ def test_thinner_folder_of_another_rank_displaces_nothing(tmp_path, delay):
 
 @on(a={"share": TRAINER["share"]}, b=TRAINER, c={"deliver": [MODELS]})
 async def test_delivered_folder_gives_way_once_its_author_finds_it_thinner(start: Start, a, b, c) -> None:
-    await rest()
+    await until_quiet()
     await b.stop()
     await save(a, "models/c-1/random_1")
     assert tree(c) == ["models/c-1/random_1"]
@@ -169,7 +170,7 @@ async def test_delivered_folder_gives_way_once_its_author_finds_it_thinner(start
 def test_rank_that_also_delivers_keeps_its_own_files(tmp_path, more):
     @on(a=TRAINER, b=TRAINER)
     async def story(start: Start, a, b) -> None:
-        await rest()
+        await until_quiet()
         async with trio.open_nursery() as ranks:
             ranks.start_soon(save, b, "models/c-1/random_1")
             await trio.sleep(2)
@@ -186,7 +187,7 @@ async def test_slow_holder_keeps_a_folder_until_it_has_all_of_the_next(start: St
     await save(a, "models/step_2/weights")
     (a.work / "models/step_2/optimizer").write_bytes(Random(0).randbytes(8_000_000))
     shutil.rmtree(a.work / "models/step_1")
-    await rest()
+    await until_quiet()
     assert {found.name for found in c.peer.artifacts()} == {*full("step_2")}
     assert {*tree(c)} == {*full("models/step_1"), "models/step_2/weights"}
     await trio.sleep(120)
@@ -299,7 +300,7 @@ async def test_joined_node_must_have_heard_from_a_member_once(start: Start, a, b
     await start(a)
     await start(b)
     assert "step-1" in await everything(b)
-    await rest()
+    await until_quiet()
     await a.stop()
     await b.stop()
     await start(b)
@@ -310,7 +311,7 @@ async def test_joined_node_must_have_heard_from_a_member_once(start: Start, a, b
 def test_two_newcomers_wait_for_an_earlier_member(tmp_path, saved: list[str]) -> None:
     @on(a=MIRROR, b=MIRROR, c=MIRROR)
     async def story(start: Start, a, b, c) -> None:
-        await rest()
+        await until_quiet()
         for newcomer in (b, c):
             await newcomer.stop()
             shutil.rmtree(newcomer.data)
@@ -385,7 +386,7 @@ async def test_first_machine_passes_unless_it_is_restored(start: Start, a) -> No
 @on(a=MIRROR, b=MIRROR | {"bandwidth": SLOW})
 async def test_lost_upload_only_warns_once_a_later_step_is_here(start: Start, a, b) -> None:
     (b.work / "models/step-1-rank-0").write_bytes(Random(0).randbytes(8_000_000))
-    await rest()
+    await until_quiet()
     await b.stop()
     await save(a, "models/step-1-rank-1")
     await trio.sleep(60)
@@ -430,10 +431,10 @@ async def test_restored_trainer_can_end_its_earlier_checkpoints(run: Run) -> Non
     shutil.rmtree(run.a.data)
     await run.save("step-2", delete="step-1", rest=1)
     await restart(run)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert "step-1" in run.problem("left_behind")
     await run.a.peer.expire(run.folder)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert run.delivered() == {"step-2"} and not run.problem("left_behind")
 
 
@@ -447,15 +448,15 @@ async def test_expire_ends_what_a_lost_trainer_left_until_it_returns(start: Star
     await save(b, "models/step-4", "models/step-4.sha256")
     assert await b.peer.expire(b.work / "models") == {"expired": []}
     await a.stop(cleanly=True)
-    await rest()
+    await until_quiet()
     assert "models/a/step-2" in (await b.peer.expire(b.work / "models"))["expired"]
     await b.stop()
     await start(b)
-    await rest()
+    await until_quiet()
     assert tree(c) == ["models/step-1", "models/step-3", "models/step-4", "models/step-4.sha256"]
     assert not list(c.data.rglob("step-2*")) and "left_behind" not in problems(b)
     await start(a)
-    await rest()
+    await until_quiet()
     assert {*rotated} < {*tree(c)} == {*tree(a)}
 
 

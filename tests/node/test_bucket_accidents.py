@@ -18,7 +18,8 @@ from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.slots import UploadSlots
 from tests.node.test_accidents import MIRROR, problems
 from tests.search.machine import Machine
-from tests.search.test_delivering import Start, everything, on, rest, save
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import Start, everything, on, save
 
 pytestmark = pytest.mark.linux
 
@@ -60,7 +61,7 @@ async def test_restored_node_waits_for_its_bucket_to_be_mounted(start: Start, a)
 @on(a=MIRROR, b={})
 async def test_restored_node_adopts_an_empty_bucket_once_it_has_met_a_member(start: Start, a, b) -> None:
     nas = await add_bucket(start, a)
-    await rest()
+    await until_quiet()
     await a.stop()
     restore(a)
     shutil.rmtree(nas)
@@ -74,7 +75,7 @@ async def test_restored_node_adopts_an_empty_bucket_once_it_has_met_a_member(sta
 @on(a=MIRROR)
 async def test_restart_without_the_bucket_is_reported(start: Start, a) -> None:
     await add_bucket(start, a)
-    await rest()
+    await until_quiet()
     await a.stop()
     del a.settings["bucket"]
     await start(a)
@@ -155,7 +156,7 @@ async def test_restored_trainer_can_move_its_link_to_the_last_checkpoint(start: 
     await save(a, "models/checkpoint-2/weights", "models/checkpoint-2/trainer_state.json", text="2")
     last.unlink()
     last.symlink_to("checkpoint-2")
-    await rest()
+    await until_quiet()
     assert {file.read_text() for file in nas.glob("files/models/a/last@*2/*/*")} == {"2"}
 
 
@@ -191,7 +192,7 @@ async def rotate(trainer: Machine, names: list[str], step: int) -> None:
     for path in folder.rglob("*"):
         if path.suffix in (".pt", ".bin") and str(path.relative_to(folder)) not in names:
             path.unlink()
-    await rest()
+    await until_quiet()
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -218,16 +219,16 @@ def test_save_is_pruned_only_once_the_bucket_has_a_whole_later_one(layout: str, 
             await rotate(a, names_at(3), 3)
             await a.stop()  # A start scans the bucket, which finds what has expired.
             await start(a)
-            await rest()
+            await until_quiet()
             assert first_save() == names_at(1)
             assert not any(any(nas.glob(f"records/{hash_of(name)}/*.withdrawn")) for name in names_at(1))
             await a.stop()  # This ends the backoff.
         await start(a)
-        await rest()
+        await until_quiet()
         await rotate(a, names_at(4), 4)
         await a.stop()
         await start(a)
-        await rest()
+        await until_quiet()
         assert first_save() == []
 
     story(tmp_path)
@@ -328,7 +329,7 @@ def test_bucket_that_is_slower_than_the_trainer_gets_whole_saves(layout: str, tm
             for step in range(2, 8):
                 await rotate(a, names, step)
                 permits.append(step)  # One file goes up for each save.
-                await rest()
+                await until_quiet()
             await a.stop()
         [step] = await restored_steps(start, a, names)
         assert step >= 4
@@ -349,7 +350,7 @@ async def test_step_that_was_deleted_during_its_upload_is_restored(start: Start,
             await rotate(a, names_at(step), step)
         assert sorted(model.name for model in a.peer.artifacts()) == names_at(2)
         permits.append(True)
-        await rest()
+        await until_quiet()
         await a.stop()
     await b.stop()
     assert await restored_steps(start, a, names_at(1)) == {1}

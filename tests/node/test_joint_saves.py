@@ -11,7 +11,8 @@ from ringgossip.protocol.policy.rules import Rules
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import LARGE, SLOW, always, write
 from tests.search.machine import Machine
-from tests.search.test_delivering import MODELS, SPOT, Start, on, rest
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, SPOT, Start, on
 
 pytestmark = pytest.mark.linux
 FILES = MODEL, OPTIMIZER = ("last/model", "last/optimizer")
@@ -62,7 +63,7 @@ async def warnings(reader: Machine) -> str:
 @on_peers(bandwidth=SLOW)
 async def test_files_change_together_and_keep_their_own_names(run: Run) -> None:
     await save(run.a, 1)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await save(run.a, 2, LARGE)
     found = await run.b.peer.wait_for("models", MODEL, newer_than=1, timeout=60)
     assert Path(found.path).read_bytes()[0] == 2
@@ -84,7 +85,7 @@ async def test_lost_trainer_leaves_the_last_whole_save(start: Start, a, b, c, d)
     await d.peer.wait_for("models", MODEL, newer_than=2, timeout=120, delivered=True)
     assert steps(d) == [3]
     await save(c, 4)
-    await rest()
+    await until_quiet()
     assert steps(b) == [4, 4] and not is_incomplete(b)
 
 

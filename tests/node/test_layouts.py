@@ -9,7 +9,8 @@ import trio
 from tests.node.test_accidents import MIRROR, files, full, restart, write
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search import virtual_time
-from tests.search.test_delivering import MODELS, Start, on, rest, save
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, Start, on, save
 
 pytestmark = pytest.mark.linux
 SHARDS = ("__0_0.distcp", "__1_0.distcp")
@@ -86,7 +87,7 @@ async def test_link_to_a_step_arrives_and_may_become_a_folder(run: Run) -> None:
     for step in (1, 2):
         await run.save(f"step_{step}/weights", size=step, rest=1)
         (run.folder / "last").symlink_to(f"step_{step}")
-        await trio.sleep(REST)
+        await until_quiet(REST)
         assert sizes(run, "last/weights") == [step]
         (run.folder / "last").unlink()
     await run.a.stop()
@@ -115,7 +116,7 @@ async def test_link_moves_on_from_an_exported_step_to_any_folder(run: Run) -> No
     for size, target in enumerate(("step_1", "final"), 100_000):
         await run.save(f"{target}/weights", size=size, rest=1)
         (run.folder / "last").symlink_to(target)
-        await trio.sleep(REST)
+        await until_quiet(REST)
         assert sizes(run, "last/weights") == [size]
         (run.folder / "last").unlink()
 
@@ -126,7 +127,7 @@ async def test_next_trainer_publishes_its_link_in_the_place_of_a_delivery(start:
     await save(b, "models/step-2", text="resumed")
     (b.work / "models/last").unlink()
     (b.work / "models/last").symlink_to("step-2")
-    await rest()
+    await until_quiet()
     assert (c.work / "models/last").read_text() == "resumed"
 
 
@@ -216,7 +217,7 @@ def test_link_leaves_a_large_export_behind_if_it_moves_after_the_save(tmp_path, 
         link.symlink_to("step_2")
         moved_at = (link / "weights").stat().st_mtime + delay
         os.utime(link, (moved_at, moved_at), follow_symlinks=False)
-        await trio.sleep(REST)
+        await until_quiet(REST)
         assert sizes(run, "last/weights") == [delivered]
 
     story(tmp_path)
@@ -241,7 +242,7 @@ def test_cut_file_holds_back_the_rest_of_its_save(tmp_path, order):
             path.write_bytes(bytes(200) if name.endswith("!") else b"later")
             virtual_time.touch(path)
             await trio.sleep(1)
-        await trio.sleep(REST)
+        await until_quiet(REST)
         assert sizes(run, "*") == [100, 100]
         await run.save(*names, size=300)
         assert sizes(run, "*") == [300, 300]
@@ -274,7 +275,7 @@ async def test_link_follows_once_a_growing_log_has_left_its_target(run: Run) -> 
         await run.save("step_2/eval.log", size=size, rest=3)
     assert "out of this folder" in str(run.a.peer.status())
     (link / "eval.log").rename(run.folder / "eval.log")
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert sizes(run, "last/weights") == [200]
 
 
@@ -283,9 +284,9 @@ async def test_link_replaces_a_folder_once_its_single_files_are_withdrawn(run: R
     await run.save("best/weights")
     await run.save("step_1/weights", size=200, delete="best", rest=0)
     (run.folder / "best").symlink_to("step_1")
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert sizes(run, "best/weights") == [100]
     assert "ringgossip withdraw models/a/best/weights" in str(run.a.peer.status())
     await run.a.peer.withdraw("models/a/best/weights")
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert sizes(run, "best/weights") == [200]

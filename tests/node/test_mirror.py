@@ -15,6 +15,7 @@ from ringgossip.node.sharing.names import _missing_and_free
 from tests.search import virtual_time
 from tests.search.history import History
 from tests.search.machine import Machine
+from tests.search.quiet import until_quiet
 
 pytestmark = pytest.mark.linux
 REST = 18  # seconds in which a file settles and arrives, and a deletion takes effect or is reported
@@ -33,14 +34,15 @@ class Run:
         self.b = Machine(top, player, History(), Random(0))
         self.folder = self.a.work / kind
 
-    async def save(self, *names: str, delete: str = "", size: int = 100, rest: float = REST) -> None:
+    async def save(self, *names: str, delete: str = "", size: int = 100, rest: float | None = None) -> None:
+        """Write and delete files. Then wait for `rest` seconds, or by default until the peers are quiet."""
         for name in names:
             (path := self.folder / name).parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(b"weights" + Random(name).randbytes(size))
             virtual_time.touch(path)
         for path in map(self.folder.joinpath, delete.split()):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
-        await trio.sleep(rest)
+        await (until_quiet(REST) if rest is None else trio.sleep(rest))
 
     def listed(self) -> set[str]:
         return {one.name for one in self.a.peer.artifacts()}
@@ -107,7 +109,7 @@ async def test_name_stays_until_its_successor_is_safe(run: Run) -> None:
     await run.save("step-2", delete="step-1", rest=65)
     assert "step-1" in run.listed() and "step-1" in run.problem()
     await run.nursery.start(run.b.run)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert run.delivered() == {"step-2"}
 
 
@@ -127,9 +129,9 @@ async def test_missing_or_unreadable_folder_ends_nothing(run: Run) -> None:
     await run.save("1/weights", "2/weights")
     shutil.rmtree(run.folder / "1")
     (run.folder / "1").symlink_to("1")  # Not even root can read a loop.
-    await trio.sleep(REST)
+    await until_quiet(REST)
     run.folder.rename(run.folder.with_name("unmounted"))
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert await run.a.peer.expire(run.folder) == {"expired": []}
     assert run.listed() == {"1/weights", "2/weights"}
 
@@ -156,7 +158,7 @@ async def test_pins_offloaded_names_and_targets_of_pointers_stay(run: Run) -> No
 async def test_renamed_file_leaves_no_copy_under_its_old_name(run: Run) -> None:
     await run.save("step-1")
     (run.folder / "step-1").rename(run.folder / "final")
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert run.delivered() == {"final"} and not list(run.b.disk.rglob("step-1"))
 
 
@@ -177,7 +179,7 @@ async def test_old_parts_stay_while_a_new_one_is_written(run: Run) -> None:
     for size in range(400, 4400, 400):
         await run.save("part-3", size=size, rest=2)
     assert run.listed() == {"part-1", "part-2", "part-3"}
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert run.listed() == {"part-2", "part-3"}
 
 
@@ -224,7 +226,7 @@ async def test_mirror_continues_after_its_folder_has_moved(run: Run) -> None:
     run.a.work = run.a.work.rename(run.a.work.with_name("moved"))
     run.folder = run.a.work / "models"
     await run.nursery.start(run.a.run)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await run.save("step-2", "last", delete="step-1", size=200)
     assert run.delivered() == {"step-2", "last"}
     assert (run.b.inbox / "models/last").read_bytes() == (run.folder / "last").read_bytes()

@@ -11,7 +11,8 @@ import trio
 from ringgossip.storage.delivery import delivery
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search import virtual_time
-from tests.search.test_delivering import MODELS, Start, everything, on, rest
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, Start, everything, on
 
 pytestmark = pytest.mark.linux
 SLOW = {"send_bytes_per_second": 100_000}
@@ -51,7 +52,7 @@ async def save_with_checksum(run: Run, name: str, size: int) -> bytes:
 @on_peers(bandwidth=SLOW)
 async def test_checksum_changes_with_its_model_and_keeps_its_own_name(run: Run) -> None:
     await save_with_checksum(run, "best", 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     digest = await save_with_checksum(run, "best", LARGE)
     await always(lambda: read(run, "best.sha256") in (b"", checksum(read(run, "best"))))
     assert read(run, "best.sha256") == digest
@@ -64,11 +65,11 @@ async def test_checksum_changes_with_its_model_and_keeps_its_own_name(run: Run) 
 @on_peers()
 async def test_rollback_brings_back_the_checksum_too(run: Run) -> None:
     first = await save_with_checksum(run, "best", 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await save_with_checksum(run, "best", 200)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await run.a.peer.rollback("models", "best", to=1)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert read(run, "best.sha256") == checksum(read(run, "best")) == first
 
 
@@ -84,7 +85,7 @@ async def test_checksums_rotate_with_their_checkpoints(run: Run) -> None:
 @on_peers(share=[{"kind": "models", "mirror": True, "exclude": ["*.sha256"]}])
 async def test_excluded_checksum_stays_on_its_machine(run: Run) -> None:
     await save_with_checksum(run, "best", 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert run.delivered() == {"best"}
 
 
@@ -105,7 +106,7 @@ async def test_checkpoint_that_latest_names_can_still_change(run: Run) -> None:
     await run.save("global_step1/weights", rest=0.1)
     await write(run.folder, "latest", b"global_step1")
     await write(run.folder, "latest_loss", b"0.25")
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await run.save("global_step1/results")
     assert read(run, "global_step1/results") and read(run, "latest_loss")
 
@@ -124,7 +125,7 @@ def loaded(run: Run) -> tuple[int, ...] | None:
 @on_peers(bandwidth=SLOW)
 async def test_shards_change_together_under_their_own_names(run: Run) -> None:
     await save_shards(run, 100, 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await save_shards(run, 200, LARGE)
     await always(lambda: loaded(run) == (100, 100), 15)
     await always(lambda: loaded(run) in ((100, 100), None, (200, LARGE)), 30)
@@ -135,16 +136,16 @@ async def test_shards_change_together_under_their_own_names(run: Run) -> None:
 @on_peers()
 async def test_interrupted_save_changes_no_shard_until_the_index_is_touched(run: Run) -> None:
     await save_shards(run, 100, 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await save_shards(run, 200, index=False)
     for machine in (run.a, run.b):
         await machine.stop(cleanly=True)
         await run.nursery.start(machine.run)
-        await trio.sleep(REST)
+        await until_quiet(REST)
     assert loaded(run) == (100, 100)
     assert f"touch {INDEX}" in run.problem("not_published")
     await save_shards(run)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert loaded(run) == (200, 100)
 
 
@@ -152,17 +153,17 @@ async def test_interrupted_save_changes_no_shard_until_the_index_is_touched(run:
 async def test_all_shards_may_be_replaced_without_their_index(run: Run) -> None:
     for size in (100, 200):
         await save_shards(run, size, size, index=size == 100)
-        await trio.sleep(REST)
+        await until_quiet(REST)
     assert loaded(run) == (200, 200)
 
 
 @on_peers()
 async def test_index_is_away_while_a_shard_cannot_be_replaced(run: Run) -> None:
     await save_shards(run, 100, 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await write(run.b.inbox / "models", SHARDS[1], b"modified")
     await save_shards(run, 200, 200)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert loaded(run) is None
     (run.b.inbox / "models" / SHARDS[1]).unlink()
     await trio.sleep(60)
@@ -178,11 +179,11 @@ def test_old_save_loads_while_the_new_shards_are_copied(tmp_path, monkeypatch):
             return copy(source, *more)
 
         await save_shards(run, 100, 100)
-        await trio.sleep(REST)
+        await until_quiet(REST)
         meanwhile, copy = [], delivery.copy_file
         monkeypatch.setattr(delivery, "copy_file", copy_file)
         await save_shards(run, LARGE, LARGE)
-        await trio.sleep(REST)
+        await until_quiet(REST)
         assert meanwhile == [(100, 100), (100, 100)] and loaded(run) == (LARGE, LARGE)
 
     story(tmp_path)
@@ -219,7 +220,7 @@ async def test_new_node_gets_the_last_whole_save_after_a_lost_upload(start: Star
     await c.stop(cleanly=True)
     for number, size in ((1, 100), (2, 2 * LARGE)):
         await save_pretrained(a.work / "models", number, 100, size)
-        await rest()
+        await until_quiet()
     await a.stop()
     await trio.sleep(60)
     await start(c)
@@ -235,7 +236,7 @@ async def test_new_node_gets_the_last_whole_save_after_a_lost_upload(start: Star
 async def test_old_shards_stay_until_a_save_with_more_of_them_is_whole(start: Start, a, b, c) -> None:
     for number, sizes in ((1, (100, 100)), (2, (100, 100, 2 * LARGE))):
         await save_pretrained(a.work / "models", number, *sizes)
-        await rest()
+        await until_quiet()
     assert saves_in(c.work / "models") == [1, 1]
     await trio.sleep(90)
     assert saves_in(c.work / "models") == [2, 2, 2]
@@ -245,16 +246,16 @@ async def test_old_shards_stay_until_a_save_with_more_of_them_is_whole(start: St
 async def test_rollback_of_the_index_brings_back_its_shards_until_the_next_save(run: Run) -> None:
     for size in (100, 200):
         await save_shards(run, size, size)
-        await trio.sleep(REST)
+        await until_quiet(REST)
     await run.a.peer.rollback("models", INDEX, to=1)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert loaded(run) == (100, 100)
     await run.a.stop(cleanly=True)
     await run.nursery.start(run.a.run)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert loaded(run) == (100, 100)
     await save_shards(run, 300, 300)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert loaded(run) == (300, 300)
 
 
@@ -264,5 +265,5 @@ async def test_earlier_pointers_and_indexes_do_not_fail_a_drain(start: Start, a,
         await save_pretrained(a.work / "models", step, 100, 100)
         await write(a.work / "models", f"step-{step}", b"weights %d" % step)
         await write(a.work / "models", "latest", b"step-%d" % step)
-        await rest()
+        await until_quiet()
     assert (await b.peer.drain(30)).complete

@@ -6,7 +6,8 @@ import trio
 from tests.node import test_layouts as distributed
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import INDEX, SHARDS, save_with_checksum, write
-from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, Start, everything, on, save
 
 pytestmark = pytest.mark.linux
 MIRROR = {"share": [MODELS | {"mirror": True}]}
@@ -16,11 +17,11 @@ MIRROR = {"share": [MODELS | {"mirror": True}]}
 async def test_shards_follow_a_trainer_that_publishes_no_index(start: Start, a, b, c) -> None:
     for name in (*SHARDS, INDEX):
         await write(a.work / "models", name, b"{}")
-    await rest()
+    await until_quiet()
     for name, expected in zip(SHARDS, (b"{}", b"later")):
         await write(b.work, name, b"later")
         await b.peer.publish("models", b.work / name, name=name)
-        await rest()
+        await until_quiet()
         assert [(c.work / "models" / shard).read_bytes() for shard in SHARDS] == [expected] * 2
     assert len(await everything(c)) == 3 and (c.work / "models" / INDEX).exists()
 
@@ -29,11 +30,11 @@ async def test_shards_follow_a_trainer_that_publishes_no_index(start: Start, a, 
 async def test_shards_follow_their_trainer_when_it_goes_back(start: Start, a, c) -> None:
     for name in (*SHARDS, INDEX):
         await write(a.work / "models", name, b"{}")
-    await rest()
+    await until_quiet()
     for name, expected in zip(SHARDS, (b"{}", b"later")):
         await write(a.work, name, b"later")
         await a.peer.publish("models", a.work / name, name=name, replace=True)
-        await rest()
+        await until_quiet()
         assert [(c.work / "models" / shard).read_bytes() for shard in SHARDS] == [expected] * 2
 
 
@@ -41,7 +42,7 @@ async def test_shards_follow_their_trainer_when_it_goes_back(start: Start, a, c)
 async def test_checksum_follows_a_trainer_that_publishes_no_bundle(start: Start, a, b, c) -> None:
     for name in ("best", "best.sha256"):
         await write(a.work / "models", name, b"first")
-    await rest()
+    await until_quiet()
     for name in ("best", "best.sha256"):
         await write(b.work, name, b"later")
     for name in ("best.sha256", "best"):  # The smaller file arrives first.
@@ -53,7 +54,7 @@ async def test_checksum_follows_a_trainer_that_publishes_no_bundle(start: Start,
 @on_peers()
 async def test_bundle_of_checksums_fits_no_model_by_the_rule_of_0_5(run: Run) -> None:
     await save_with_checksum(run, "best", 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     listed = {artifact.name: artifact for artifact in run.b.peer.artifacts()}
     assert listed["best.sidecars"].metadata["sidecars_of"] != listed["best"].root[:24]
 
@@ -63,7 +64,7 @@ async def test_next_trainer_gets_an_unmarked_link_as_a_link(start: Start, a, b) 
     await save(a, "checkpoint-1/weights", "best/weights")
     for name, source in (("checkpoint-1", "checkpoint-1"), ("last", "checkpoint-1"), ("best", "best")):
         await a.peer.publish("models", a.work / source, name=name)
-    await rest()
+    await until_quiet()
     links = {folder.name: folder.is_symlink() for folder in b.work.glob("models/[a-z]*")}
     assert links == {"checkpoint-1": False, "last": True, "best": False}
 
@@ -72,11 +73,11 @@ async def test_next_trainer_gets_an_unmarked_link_as_a_link(start: Start, a, b) 
 async def test_distributed_save_arrives_beside_an_earlier_trainers_metadata(start: Start, a, b, c) -> None:
     await write(b.work, "metadata", b"earlier")
     await b.peer.publish("models", b.work / "metadata", name="last/.metadata")
-    await rest()
+    await until_quiet()
     (a.work / "models/last").mkdir()
     for name in distributed.SHARDS:
         await write(a.work / "models/last", name, b"weights" * 20)
     await write(a.work / "models/last", ".metadata", distributed.METADATA)
-    await rest()
+    await until_quiet()
     assert {file.name for file in c.work.glob("models/last/*.distcp")} == {*distributed.SHARDS}
     assert (c.work / "models/last/.metadata").read_bytes() == distributed.METADATA

@@ -10,7 +10,8 @@ from tests.node.test_layouts import METADATA, SHARDS, sizes
 from tests.node.test_mirror import Run, on_peers
 from tests.search import virtual_time
 from tests.search.machine import Machine
-from tests.search.test_delivering import MODELS, Start, on, rest, tree
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, Start, on, tree
 
 pytestmark = pytest.mark.linux
 
@@ -29,7 +30,7 @@ async def rotate(layout: str, step: int, *machines: Machine) -> None:
         if old.is_dir():
             shutil.rmtree(old)
         old.unlink(missing_ok=True)
-    await rest()
+    await until_quiet()
 
 
 def listed(machine: Machine) -> list[str]:
@@ -51,7 +52,7 @@ def test_step_stays_whole_until_all_machines_have_sent_the_next(tmp_path, layout
         delivered = await c.peer.wait_for_all("models")
         assert [artifact.name for artifact in delivered if artifact.warning] == [layout.format(2, 0)]
         await start(b)
-        await rest()
+        await until_quiet()
         assert listed(c) == [layout.format(2, 0), layout.format(2, 1)]
 
     story(tmp_path)
@@ -63,7 +64,7 @@ async def test_wait_brings_back_the_files_of_all_machines(start: Start, a, b, c)
         write(a, f"step-{step}/.metadata", METADATA)
         await trio.sleep(1)  # The clock of another machine may be ahead.
         await rotate("step-{}/__{}_0.distcp", step, *machines)
-        await rest()
+        await until_quiet()
     await a.peer.wait_for_all("models")
     assert tree(a)[:3] == [f"models/step-1/{file}" for file in (".metadata", *SHARDS)]
 
@@ -93,13 +94,13 @@ async def test_wait_and_status_warn_of_a_shard_that_missed_a_save(start: Start, 
     await trio.sleep(70)
     assert not (await warnings(a)).strip()
     write(a, "last/rank0", b"the next step")
-    await rest()
+    await until_quiet()
     assert "rank1 is older" in await warnings(a)
     assert "delivery_incomplete" not in problems(a)  # The other machine may still be saving.
     await trio.sleep(50)
     assert "last/rank1" in problems(a)["delivery_incomplete"]
     write(b, "last/rank1", b"its next step")
-    await rest()
+    await until_quiet()
     assert "delivery_incomplete" not in problems(a)
 
 
@@ -108,16 +109,16 @@ async def prune_like_verl(trainer: Machine) -> None:
         write(trainer, f"global_step_{step}/actor/weights")
         write(trainer, f"global_step_{step}/data")
         shutil.rmtree(trainer.work / f"models/global_step_{step - 1}/actor", ignore_errors=True)
-        await rest()
+        await until_quiet()
 
 
 @on(a=MIRROR, b={"deliver": [{"kind": "models"}]})
 async def test_partly_deleted_checkpoint_is_reported_until_the_rest_goes(start: Start, a, b) -> None:
     await prune_like_verl(a)
-    await rest()
+    await until_quiet()
     assert "global_step_1/" in problems(a)["mirror_holds_back"]
     shutil.rmtree(a.work / "models/global_step_1")
-    await rest()
+    await until_quiet()
     assert "mirror_holds_back" not in problems(a) and tree(b) == tree(a)
 
 
@@ -134,7 +135,7 @@ def test_killed_rank_holds_back_the_others(tmp_path, layout):
         await run.save(layout.format(0), layout.format(1), size=100)
         await run.save(layout.format(0), size=200, rest=1)
         write(run.a, layout.format(1), bytes(200))
-        await rest()
+        await until_quiet()
         assert sizes(run, layout.format("?")) == [100, 100]
         await run.save(layout.format(0), layout.format(1), size=300)
         assert sizes(run, layout.format("?")) == [300, 300]
@@ -159,7 +160,7 @@ async def test_last_machine_of_a_job_gets_its_own_share_back(start: Start, a, b)
     await trio.sleep(30)
     await a.stop()
     await start(a)
-    await rest()
+    await until_quiet()
     await a.peer.wait_for_all("models")
     assert tree(a) == ["models/step-1/rank0", "models/step-1/rank1", "models/step-2/rank0"]
 
@@ -170,7 +171,7 @@ async def test_steps_rotate_in_a_folder_with_a_number(start: Start, a, b) -> Non
         for rank, machine in enumerate((a, b)):
             write(machine, f"gpt2/model_{step}_rank{rank}")
             (machine.work / f"models/gpt2/model_{step - 1}_rank{rank}").unlink(missing_ok=True)
-        await rest()
+        await until_quiet()
     assert listed(a) == ["gpt2/model_2_rank0", "gpt2/model_2_rank1"]
 
 
@@ -208,7 +209,7 @@ def test_cut_rank_holds_back_later_saves_in_the_folders_of_other_ranks(tmp_path,
         await trio.sleep(10)
         await run.save(layout.format(0), other_job, size=200)
         write(run.a, layout.format(1), bytes(201))  # The job is restarted, and killed again.
-        await rest()
+        await until_quiet()
         assert sizes(run, layout.format("?")) == [100, 100]
         assert sizes(run, other_job) == [200]
         await run.save(layout.format(0), layout.format(1), size=300)

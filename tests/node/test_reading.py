@@ -15,6 +15,7 @@ from ringgossip.protocol.sharing.reading import Evidence
 from ringgossip.protocol.sharing.settling import Marks, Settling
 from ringgossip.storage.files.openers import has_writer
 from tests.node.test_mirror import REST, Run, on_peers
+from tests.search.quiet import until_quiet
 
 pytestmark = pytest.mark.linux
 
@@ -44,7 +45,7 @@ async def append(path: Path, seconds: int) -> None:
 async def restart(run: Run) -> None:
     await run.a.stop()
     await run.nursery.start(run.a.run)
-    await trio.sleep(REST)
+    await until_quiet(REST)
 
 
 @on_peers("files")
@@ -55,7 +56,7 @@ async def test_busy_databases_among_files_arrive_and_can_be_offloaded(run: Run) 
                 database.execute("INSERT INTO trials VALUES (1)")
             await trio.sleep(1)
         assert rows(delivered(run, "wal")) and rows(delivered(run, "journal"))
-        await trio.sleep(REST)
+        await until_quiet(REST)
         assert rows(delivered(run, "wal")) == rows(delivered(run, "journal")) == REST
     await run.a.peer.offload("files", run.folder / "wal", copies=1, force=True)
     assert [path.name for path in run.folder.iterdir()] == ["journal"]
@@ -66,9 +67,9 @@ async def test_database_among_models_arrives_with_its_wal_and_when_closed(run: R
     with study(path := run.folder / "study.db", "wal") as database:
         for count in (1, 2):
             database.execute("INSERT INTO trials VALUES (1)")
-            await trio.sleep(REST)
+            await until_quiet(REST)
             assert rows(delivered(run, "study.db")) == count
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert delivered(run, "study.db").read_bytes() == path.read_bytes()
 
 
@@ -88,7 +89,7 @@ async def test_first_save_of_an_archive_is_no_log(run: Run) -> None:
     (path := run.folder / "report").write_bytes(b"PK\3\4")
     await append(path, REST)
     assert not run.listed()
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert delivered(run, "report").read_bytes() == path.read_bytes()
 
 
@@ -103,7 +104,7 @@ async def fill_a_mapping(run: Run) -> None:
             await trio.sleep(2)
             assert delivered(run, "array").read_bytes()[70_000] == value
         array[70_000] = 4
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert delivered(run, "array").read_bytes()[70_000] == 4
 
 
@@ -158,7 +159,7 @@ async def test_rename_to_a_new_name_skips_settling_whatever_the_file_times(run: 
     if has_writer(path) is None:
         pytest.skip("this file system does not know who writes a file")
     path.rename(run.folder / "renamed").touch()  # as if within the clock tick of the last write
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert run.listed() == {"renamed"}
 
 

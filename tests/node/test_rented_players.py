@@ -6,7 +6,8 @@ import pytest
 
 from ringgossip.errors import OperationFailed
 from tests.search import machine
-from tests.search.test_delivering import Start, on, rest, save
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import Start, on, save
 from tests.search.test_replacing import MIRROR, PLAYER, last, train
 
 pytestmark = pytest.mark.linux
@@ -32,6 +33,6 @@ async def test_drain_needs_one_copy_of_a_model_that_another_trainer_replaced(sta
     assert (await b.peer.drain(30)).complete
     assert not (await c.peer.drain(30)).complete
     await a.peer.withdraw("models/a/last")
-    await rest()
+    await until_quiet()
     assert (await c.peer.drain(30)).complete
     assert last(a).read_text() == last(c).read_text() == "second"

@@ -6,6 +6,7 @@ import trio
 from ringgossip.storage.files.openers import has_writer
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import read
+from tests.search.quiet import until_quiet
 
 pytestmark = pytest.mark.linux
 ROWS = [
@@ -72,7 +73,7 @@ async def test_model_waits_for_a_writer_that_pauses_but_not_for_ever(run: Run) -
     whole = read(run, "weights.msgpack")
     with (run.folder / "weights.msgpack").open("wb", buffering=0) as file:
         file.write(b"shorter")
-        await trio.sleep(REST)
+        await until_quiet(REST)
         assert read(run, "weights.msgpack") == whole
         await trio.sleep(120)
         assert read(run, "weights.msgpack") == b"shorter"

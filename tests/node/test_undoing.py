@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from tests.node.test_mirror import REST, Run, on_peers
+from tests.search.quiet import until_quiet
 
 pytestmark = pytest.mark.linux
 
@@ -11,7 +12,7 @@ pytestmark = pytest.mark.linux
 async def restart_player(run: Run) -> None:
     await run.b.stop(cleanly=True)
     await run.nursery.start(run.b.run)
-    await trio.sleep(REST)
+    await until_quiet(REST)
 
 
 @on_peers()
@@ -22,7 +23,7 @@ async def test_rollback_undoes_a_bad_save_after_a_restart_of_the_holder(run: Run
     await restart_player(run)
     assert run.b.peer.status()["kept"]["bytes"] == len(good)
     await run.a.peer.rollback("models", "best", to=1)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert (run.b.inbox / "models/best").read_bytes() == good
 
 

@@ -26,6 +26,7 @@ from tests.node.test_mirror_companions import (
     save_shards,
     save_with_checksum,
 )
+from tests.search.quiet import until_quiet
 
 pytestmark = pytest.mark.linux
 
@@ -57,30 +58,30 @@ async def test_killed_save_does_not_replace_a_folder_without_parts(run: Run) -> 
 async def save_with_plain_index(run: Run) -> None:
     with patch.object(References, "_save", return_value=None):
         await save_shards(run, 100, 100)
-        await trio.sleep(REST)
+        await until_quiet(REST)
 
 
 @on_peers()
 async def test_index_that_names_no_save_is_rolled_back_only_after_its_shards(run: Run) -> None:
     await save_with_plain_index(run)
     await save_shards(run, 200, 200)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     with pytest.raises(OperationFailed, match=SHARDS[0]):
         await run.a.peer.rollback("models", INDEX, to=1)
     for name in (*SHARDS, INDEX):
         await run.a.peer.rollback("models", name, to=1)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert loaded(run) == (100, 100)
 
 
 @on_peers()
 async def test_rollback_brings_back_the_checksum_under_its_own_name(run: Run) -> None:
     first = await save_with_checksum(run, "best", 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await save_with_checksum(run, "best", 200)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await run.a.peer.rollback("models", "best", to=1)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     listed = await run.b.peer.wait_for("models", "best.sha256", timeout=5)
     assert Path(listed.path).read_bytes() == first
 
@@ -88,7 +89,7 @@ async def test_rollback_brings_back_the_checksum_under_its_own_name(run: Run) ->
 @on_peers()
 async def test_ledger_stores_a_listed_checksum_under_its_own_name(run: Run) -> None:
     await save_with_checksum(run, "best", 100)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     await run.b.stop(cleanly=True)
     rows = {}
     for file in run.b.disk.rglob("delivered/*.db"):
@@ -103,7 +104,7 @@ async def test_ledger_stores_a_listed_checksum_under_its_own_name(run: Run) -> N
 async def test_killed_save_replaces_no_shard_of_an_index_that_names_no_save(run: Run) -> None:
     await save_with_plain_index(run)
     await save_shards(run, 200, index=False)
-    await trio.sleep(REST)
+    await until_quiet(REST)
     assert loaded(run) == (100, 100)
 
 

@@ -3,7 +3,8 @@
 import pytest
 
 from ringgossip.node.sharing import names
-from tests.search.test_delivering import Start, on, rest, save
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import Start, on, save
 from tests.search.test_replacing import MIRROR, PLAYER, train
 
 pytestmark = pytest.mark.linux
@@ -15,7 +16,7 @@ async def test_renamed_run_keeps_only_its_new_name(start: Start, a, b) -> None:
     await a.stop(cleanly=True)
     (a.work / "models/run").rename(a.work / "models/final")
     await start(a)
-    await rest()
+    await until_quiet()
     assert [*b.work.glob("models/*/net")] == [b.work / "models/final/net"]
 
 
@@ -27,7 +28,7 @@ def test_save_counts_in_a_folder_that_an_older_release_has_watched(tmp_path, mon
         await train(a, "earlier")
         await train(b, "newest")
         await start(b)
-        await rest()
+        await until_quiet()
         assert (await a.peer.wait_for("models", "last")).origin == "b"
 
     monkeypatch.setattr(names, "undated", lambda folder, found: set(found))  # It has no mark.

@@ -28,6 +28,14 @@ from tests.search.programs import Programs
 from tests.search.virtual_time import Jobs
 
 KINDS = ("models", "games", "files")
+_STARTED = trio.lowlevel.RunVar[list["Machine"]]("started machines")
+
+
+def started_machines() -> list["Machine"]:
+    """Return the machines whose peers have run in this event loop. The list grows as more of them start."""
+    if _STARTED.get(None) is None:
+        _STARTED.set([])
+    return _STARTED.get()
 
 
 class ReservedPorts:
@@ -75,6 +83,7 @@ class Machine:
         self.peer: Peer | None = None
         self.jobs = Jobs(random)
         self.exists = False
+        self.starts = 0
         self.started_at = 0.0
         self.is_leaving = False
         self.has_run_gc = False
@@ -83,6 +92,7 @@ class Machine:
         self.taken: set[str] = set()  # the labels that a program took out of the inbox
         self.rotated: set[str] = set()  # the labels of own checkpoints that made room for newer ones
         self.pinned: set[str] = set()  # the artifacts that were ever pinned here
+        self.events = 0  # that its peers have emitted
         self.expiries: Counter[str] = Counter()  # by artifact, as the peer's events reported them
         self.writing = trio.StrictFIFOLock()  # One program at a time changes `work`.
         self.operating = trio.StrictFIFOLock()  # One step at a time stops or starts the peer.
@@ -155,6 +165,9 @@ class Machine:
         """Run the peer until `stop` is called."""
         for kind in KINDS:
             (self.work / kind).mkdir(parents=True, exist_ok=True)
+        self.starts += 1
+        if self.starts == 1:
+            started_machines().append(self)
         self.exists, self.jobs, self._stopped = True, Jobs(self._random), trio.Event()
         config, ports = self.config(), self.ports.open()
         async with open_runtime_peer(config, embedded=False, ports=ports, executor=self.jobs) as peer:
@@ -169,6 +182,7 @@ class Machine:
                     async with peer.listen(opening=True) as events:
                         async for event in events:
                             log.info("%s: %s", self.name, event)
+                            self.events += 1
                             if isinstance(event, ArtifactExpired):
                                 self.expiries[event.artifact] += 1
             finally:

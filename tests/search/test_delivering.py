@@ -15,6 +15,7 @@ from tests.search import virtual_time
 from tests.search.commands import MACHINES
 from tests.search.history import History
 from tests.search.machine import Machine
+from tests.search.quiet import until_quiet
 
 MODELS, FILES = {"kind": "models"}, {"kind": "files"}
 TRAINER = {"share": [MODELS | {"mirror": True, "folders": True}], "deliver": [MODELS]}
@@ -51,15 +52,11 @@ def on(**nodes: dict) -> Callable[[Callable[..., Awaitable[None]]], Callable[[Pa
     return decorate
 
 
-async def rest() -> None:
-    await trio.sleep(20)
-
-
 async def save(machine: Machine, *paths: str, text: str = "") -> None:
     for path in paths:
         (machine.work / path).parent.mkdir(exist_ok=True)
         (machine.work / path).write_text(text or f"{machine.name} {path}")
-    await rest()
+    await until_quiet()
 
 
 def tree(machine: Machine) -> list[str]:
@@ -78,9 +75,9 @@ async def everything(machine: Machine) -> list[str]:
 async def test_checkpoint_deleted_file_by_file_stays_away_until_it_is_asked_for(start: Start, a, b) -> None:
     await save(a, "models/c-1/x", "models/c-1/y", "models/c-2/x")
     (b.work / "models/c-1/x").unlink()
-    await rest()
+    await until_quiet()
     shutil.rmtree(b.work / "models/c-1")
-    await rest()
+    await until_quiet()
     await b.stop()
     await start(b)
     assert await everything(b) == ["c-2"] and tree(b) == ["models/c-2/x"]
@@ -96,7 +93,7 @@ async def test_deletion_that_was_not_seen_is_undone(start: Start, a, b) -> None:
     (b.work / "models/c-1/x").unlink()
     shutil.rmtree(b.work / "models/c-2")
     await start(b)
-    await rest()
+    await until_quiet()
     assert tree(b) == tree(a)
 
 
@@ -106,7 +103,7 @@ async def test_wait_for_all_refills_an_emptied_folder_except_for_what_the_progra
 ) -> None:
     await save(a, "models/c-1/x", "models/c-2/x", "models/c-3/x")
     shutil.rmtree(a.work / "models/c-3")
-    await rest()
+    await until_quiet()
     await a.stop()
     shutil.rmtree(a.work)
     await start(a)
@@ -116,7 +113,7 @@ async def test_wait_for_all_refills_an_emptied_folder_except_for_what_the_progra
 @on(a={"share": [MODELS]}, b={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 20_000}})
 async def test_wait_for_all_fails_on_what_is_lost(start: Start, a, b) -> None:
     (a.work / "models/large").write_bytes(Random(0).randbytes(5_000_000))
-    await rest()
+    await until_quiet()
     with pytest.raises(TimedOut, match="large is missing: it has not arrived"):
         await b.peer.wait_for_all("models", timeout=2)
     await a.stop()
@@ -147,11 +144,11 @@ async def test_log_does_not_fall_back_to_its_beginning(start: Start, a, b, c) ->
     await save(c, "files/log", text="1\n2\n")
     await start(b)
     await c.stop(cleanly=True)
-    await rest()
+    await until_quiet()
     assert (a.work / "files/log").read_text() == "1\n2\n"
     with (b.work / "files/log").open("a") as log:
         log.write("other\n")
-    await rest()
+    await until_quiet()
     assert (a.work / "files/log").read_text() == "1\nother\n"
 
 
@@ -170,8 +167,8 @@ async def test_longer_file_of_a_restored_machine_replaces_only_what_it_continues
     for name in tree(a):
         virtual_time.touch(a.work / name)
     await start(a)
-    await rest()
-    await rest()
+    await until_quiet()
+    await until_quiet()
     assert [(b.work / one).read_text() for one in tree(b)] == ["1\n2\n3\n", "1\n3\n4\n"]
     [kept] = b.peer.status()["kept"]["versions"]
     assert "/forked@" in kept["artifact"] and "restored" in kept["reason"]
@@ -189,11 +186,11 @@ async def test_restored_log_is_a_leftover_although_the_catalog_roots_agree(start
     shutil.rmtree(a.disk)
     backup.rename(a.disk)
     await start(a)
-    await rest()
+    await until_quiet()
     assert "is a leftover" in str(a.peer.status()["problems"])
     assert (b.work / "files/log").read_text() == "1\n2\n"
     (a.work / "files/log").unlink()
-    await rest()
+    await until_quiet()
     assert "is a leftover" not in str(a.peer.status()["problems"])
 
 
@@ -205,7 +202,7 @@ async def test_deliveries_are_not_published_after_their_folder_has_moved(start: 
     (b.work / "models").symlink_to(b.disk / "larger")
     await trio.sleep(90)  # The scanner follows the link before the next delivery does.
     await save(a, "models/best", text="two")
-    await rest()
+    await until_quiet()
     assert (b.disk / "larger/best").read_text() == "two" and authors(a) == {"a"}
 
 
@@ -237,7 +234,7 @@ async def test_pointer_holds_another_authors_content_under_the_name_of_its_targe
     await save(b, "models/step-1", "models/latest")
     await save(a, "models/step-1")
     await a.peer.publish("models", a.work / "models/step-1", expires=60)
-    await rest()
+    await until_quiet()
     await b.peer.withdraw("models/b/step-1")
     await trio.sleep(200)
     assert c.peer.artifact("models", "a", "step-1").unlisted == "expired"
@@ -258,7 +255,7 @@ async def test_wait_for_all_accepts_the_version_that_a_pointer_holds(start: Star
 async def test_own_published_file_in_a_mirror_gives_way_to_the_next_trainers(start: Start, a, b) -> None:
     for turn, (writer, reader) in enumerate([(a, b), (b, a), (a, b)]):
         await save(writer, "models/last", text=f"turn {turn}")
-        await rest()
+        await until_quiet()
         assert (reader.work / "models/last").read_text() == f"turn {turn}"
         assert tree(reader) == ["models/.ringgossip-backup.last.superseded"] * bool(turn) + ["models/last"]
     assert Path((await a.peer.wait_for("models", "last", origin="b")).path).read_text() == "turn 1"
@@ -293,7 +290,7 @@ async def test_shards_and_checksums_follow_each_trainer_that_takes_over(start: S
             (trainer.work / name).write_text("{}" if name == index else f"turn {turn}")
             virtual_time.touch(trainer.work / name)
             await trio.sleep(0.1)
-        await rest()
+        await until_quiet()
         for machine in (a, b, c):
             assert {(machine.work / name).read_text() for name in (*names, index)} == {f"turn {turn}", "{}"}
             assert len(await everything(machine)) == 5
@@ -312,7 +309,7 @@ async def test_model_gets_its_own_sidecars_if_those_of_a_lost_upload_are_newer(s
             (a.work / "models" / name).write_bytes(content)
             virtual_time.touch(a.work / "models" / name)
             await trio.sleep(0.1)
-        await rest()
+        await until_quiet()
     await a.stop()
     await start(c)
     await trio.sleep(150)
@@ -339,7 +336,7 @@ async def test_node_that_missed_the_full_successor_reports_what_it_keeps(
     assert (b.work / "models/step-1/ema.json").exists()
     assert notes() == ["deleted checkpoints stay here, as the later ones lack some of their files: step-1/"]
     await b.peer.gc(force=True)
-    await rest()
+    await until_quiet()
     assert not (b.work / "models/step-1").exists() and notes() == []
 
 
@@ -353,7 +350,7 @@ async def test_shard_waits_for_an_index_that_was_lost_with_the_data_folder(start
             (trainer.work / name).write_text("{}" if name == index else trainer.name)
             virtual_time.touch(trainer.work / name)
             await trio.sleep(0.1)
-        await rest()
+        await until_quiet()
         return [(c.work / name).read_text() for name in (*shards, index)]
 
     await b.stop()

@@ -14,7 +14,8 @@ from ringgossip.storage.files import inotify
 from ringgossip.storage.files.openers import has_writer
 from tests.search.machine import Machine
 from tests.search.programs import archive
-from tests.search.test_delivering import MODELS, Start, on, rest
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, Start, on
 
 pytestmark = pytest.mark.linux
 alone = on(a={"share": [MODELS | {"mirror": True}]})
@@ -49,9 +50,9 @@ async def published_soon(machine: Machine) -> set[str]:
 @alone
 async def test_closing_a_model_publishes_it_without_a_poll(start: Start, a) -> None:
     write(a, "run/step-1.pth", MODEL)
-    await rest()
+    await until_quiet()
     with patch.object(watcher, "POLL_INTERVAL", 3600):
-        await rest()
+        await until_quiet()
         write(a, "run/step-2.pth", MODEL)
         assert "run/step-2.pth" in await published_soon(a)
         write(a, "best.safetensors", safetensors_header(3) + b"abc")
@@ -60,7 +61,7 @@ async def test_closing_a_model_publishes_it_without_a_poll(start: Start, a) -> N
 
 @alone
 async def test_whole_model_waits_for_its_writer(start: Start, a) -> None:
-    await rest()
+    await until_quiet()
     with (a.work / "models/best.pth").open("wb", buffering=0) as file:
         file.write(MODEL)
         assert not await published_soon(a)
@@ -68,7 +69,7 @@ async def test_whole_model_waits_for_its_writer(start: Start, a) -> None:
 
 @alone
 async def test_model_settles_if_writers_are_unknown(start: Start, a) -> None:
-    await rest()
+    await until_quiet()
     with patch.object(scanner, "has_writer", return_value=None):
         write(a, "best.pth", MODEL)
         assert not await published_soon(a)
@@ -79,7 +80,7 @@ async def test_incomplete_file_holds_back_the_rest_of_its_save(start: Start, a) 
     interrupted = archive("model", 100, "until Ctrl-C")
     incomplete = [(interrupted, 0), (MODEL[:-1], 0), (safetensors_header(2**23), 2**23), (b"other", 0)]
     for letter, (data, hole) in zip("abcd", incomplete, strict=True):
-        await rest()
+        await until_quiet()
         write(a, f"critic-{letter}.pth", data, hole)
         write(a, f"actor-{letter}.pth", MODEL)
         assert not {f"actor-{letter}.pth", f"critic-{letter}.pth"} & await published_soon(a)
@@ -95,16 +96,16 @@ async def test_scan_whose_result_is_handled_late_causes_no_pause(start: Start, a
         return result
 
     with patch.object(Workers, "call", call_on_a_busy_loop):
-        await rest()
+        await until_quiet()
     write(a, "best.pth", MODEL)
-    await rest()
+    await until_quiet()
     assert await published_soon(a) == {"best.pth"}
 
 
 @alone
 async def test_storm_of_other_events_starts_no_scan(start: Start, a) -> None:
     with patch.object(watcher, "POLL_INTERVAL", 3600):
-        await rest()
+        await until_quiet()
         with patch.object(scanner, "scan_folder", wraps=scanner.scan_folder) as scan:
             for name in 4500 * (
                 "train.log",
@@ -113,7 +114,7 @@ async def test_storm_of_other_events_starts_no_scan(start: Start, a) -> None:
                 "best.pth.tmp",
             ):  # overflows the queue
                 os.close(os.open(a.work / "models" / name, os.O_WRONLY | os.O_CREAT))
-            await rest()
+            await until_quiet()
             assert not scan.called
         write(a, "best.pth", MODEL)
         assert "best.pth" in await published_soon(a)
@@ -125,6 +126,6 @@ async def test_polls_find_a_model_when_a_limit_of_inotify_is_reached(start: Star
         await a.stop(cleanly=True)
         with patch.object(inotify, call, side_effect=OSError(code, "a limit")):
             await start(a)
-            await rest()
+            await until_quiet()
             write(a, f"{call}.pth", MODEL)
             assert f"{call}.pth" in await published_soon(a)

@@ -14,7 +14,8 @@ from ringgossip.node.sharing.undated import created_ns, undated
 from ringgossip.protocol.delivering import Planner
 from tests.search import virtual_time
 from tests.search.machine import Machine
-from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, Start, everything, on, save
 
 MIRROR = {"share": [MODELS | {"mirror": True}]}
 PLAYER = {"deliver": [MODELS]}
@@ -34,7 +35,7 @@ def require_attributes(folder: Path) -> None:
 async def train(trainer: Machine, text: str) -> None:
     last(trainer).write_text(text)
     virtual_time.touch(last(trainer))
-    await rest()
+    await until_quiet()
 
 
 async def restore_volume(start: Start, machine: Machine, *, trainer: Machine) -> None:
@@ -62,7 +63,7 @@ def test_restored_delivery_gives_way_to_the_newest(tmp_path):
     @on(a=MIRROR, b=PLAYER)
     async def story(start: Start, a, b) -> None:
         await restore_volume(start, b, trainer=a)
-        await rest()
+        await until_quiet()
         assert last(b).read_text() == "newer"
         assert (b.work / "models/.ringgossip-backup.last.superseded").read_text() == "old"
 
@@ -84,7 +85,7 @@ def test_restored_data_folder_does_not_put_its_old_model_back(tmp_path, path):
         shutil.rmtree(b.data)
         snapshot.rename(b.data)
         await start(b)
-        await rest()
+        await until_quiet()
         assert (b.work / path).read_text() == "newer"
         await start(a)
         await trio.sleep(60)
@@ -102,7 +103,7 @@ async def test_restored_index_does_not_bring_its_old_shards_back(start: Start, a
         for path in *shards, "models/model.bin.index.json":
             (a.work / path).write_text(f"{text} {path}" if path in shards else "{}")
             virtual_time.touch(a.work / path)
-        await rest()
+        await until_quiet()
         shutil.copytree(a.work, a.work.with_suffix(f".{text}"))
     await a.stop(cleanly=True)
     shutil.rmtree(a.work)
@@ -118,7 +119,7 @@ async def test_restored_volume_does_not_replace_the_newest_model(start: Start, a
     with pytest.raises(TimedOut, match="move it away"):
         await a.peer.wait_for_all("models", timeout=30)
     last(a).unlink()
-    await rest()
+    await until_quiet()
     assert await everything(a) == ["last"]
     assert last(a).read_text() == last(b).read_text() == "newer"
     await train(a, "resumed")
@@ -134,10 +135,10 @@ async def test_unsent_saves_do_not_outrank_the_next_trainer(start: Start, a, b, 
     await a.stop()
     await start(b)
     await start(c)
-    await rest()
+    await until_quiet()
     await train(c, "latest")
     await start(a)
-    await rest()
+    await until_quiet()
     assert [last(machine).read_text() for machine in (a, b, c)] == ["latest"] * 3
 
 
@@ -150,7 +151,7 @@ async def test_wait_warns_until_a_restarted_trainer_has_met_a_member(start: Star
     [model] = await a.peer.wait_for_all("models")
     assert "reached no member" in model.warning
     await start(b)
-    await rest()
+    await until_quiet()
     [model] = await a.peer.wait_for_all("models")
     assert not model.warning
 
@@ -175,7 +176,7 @@ async def test_wait_says_that_an_interrupted_save_is_in_the_way(start: Start, a,
 
 @on(a=MIRROR | PLAYER, b=MIRROR | PLAYER)
 async def test_restarted_trainer_without_seeds_waits_for_the_others(start: Start, a, b) -> None:
-    await rest()
+    await until_quiet()
     await a.stop(cleanly=True)
     await train(b, "newer")
     a.settings["seeds"] = []
@@ -194,7 +195,7 @@ async def test_drain_names_a_leftover_that_was_never_published(start: Start, a, 
         assert (await a.peer.drain(30)).unpublished == (str(last(a)),)
         await a.stop(cleanly=True)
     await start(a)
-    await rest()
+    await until_quiet()
     await a.peer.publish("models", last(a))
     assert not (await a.peer.drain(30)).unpublished
 
@@ -205,7 +206,7 @@ async def test_restored_checksum_is_not_sent_with_the_newest_model(start: Start,
         await train(a, text)
         (a.work / "models/last.md5").write_text(digest := hashlib.md5(text.encode()).hexdigest())
         virtual_time.touch(a.work / "models/last.md5")
-        await rest()
+        await until_quiet()
         await a.stop(cleanly=True)
         return digest
 
@@ -218,7 +219,7 @@ async def test_restored_checksum_is_not_sent_with_the_newest_model(start: Start,
     snapshot.rename(a.disk)
     for _ in range(2):
         await start(a)
-        await rest()
+        await until_quiet()
         await a.stop(cleanly=True)
     assert (b.work / "models/last.md5").read_text() == newest
 
@@ -241,11 +242,11 @@ def test_undated_model_counts_only_once_it_is_touched(tmp_path, monkeypatch):
         await train(a, "newest")
         await train(b, "copied")
         await start(b)
-        await rest()
+        await until_quiet()
         assert last(a).read_text() == "newest"
         assert "may be an old copy" in str(b.peer.status()["problems"])
         virtual_time.touch(last(b))
-        await rest()
+        await until_quiet()
         assert (await a.peer.wait_for("models", "last")).origin == "b"
 
     monkeypatch.setattr(names, "undated", lambda folder, found: set(found))  # No ctime is virtual.
@@ -280,7 +281,7 @@ def test_trained_model_outlasts_a_job_that_resumes_without_it(tmp_path, volume):
         assert ("rollback models last --to 1" in str(a.peer.status()["problems"])) == is_skipped
         if is_skipped:
             await a.peer.rollback("models", "last", 1)
-            await rest()
+            await until_quiet()
             assert last(b).read_text() == trained
 
     story(tmp_path)
@@ -303,11 +304,11 @@ def test_undated_copy_of_an_ended_step_does_not_return(tmp_path, monkeypatch):
         for step in "step-1", "step-2":
             await save(a, f"models/run/{step}", text=step)
         (a.work / "models/run/step-1").unlink()
-        await rest()
+        await until_quiet()
         await save(b, "models/run/step-1", text="step-1")
         virtual_time.touch(b.work / "models/run/step-1")
         await start(b)
-        await rest()
+        await until_quiet()
         assert [model.name for model in await b.peer.wait_for_all("models")] == ["run/step-2"]
 
     monkeypatch.setattr(names, "undated", lambda folder, found: set(found))
@@ -333,9 +334,9 @@ def test_copied_shards_are_not_checked_without_end(tmp_path, monkeypatch):
             for name in files:
                 (machine.work / "models" / name).write_text(f'"{name}"')
                 virtual_time.touch(machine.work / "models" / name)
-            await rest()
+            await until_quiet()
         await start(b)
-        await rest()
+        await until_quiet()
         assert sorted(await everything(b)) == files
         assert not lapses
 
@@ -351,7 +352,7 @@ def test_undated_model_waits_for_the_first_contact(tmp_path, monkeypatch):
         await a.stop(cleanly=True)
         await train(b, "copied")
         await start(b)
-        await rest()
+        await until_quiet()
         assert "waits until this node knows" in str(b.peer.status()["problems"])
         await start(a)
         await trio.sleep(60)
@@ -373,7 +374,7 @@ async def test_wait_gives_the_newest_step_folder_the_latest_time(start: Start, a
 async def assert_rollback_gives(text: str, sequence: int, trainer: Machine, player: Machine) -> None:
     assert last(player).read_text() != text
     await trainer.peer.rollback("models", "last", sequence)
-    await rest()
+    await until_quiet()
     assert last(player).read_text() == text
 
 
@@ -383,12 +384,12 @@ async def test_trained_model_outlasts_a_job_that_saves_before_the_first_scan(sta
     await a.stop()
     await train(a, 2000 * "A")
     await start(a)
-    await rest()
+    await until_quiet()
     for letter in "BC":
         await train(a, 2000 * letter)
     await b.stop(cleanly=True)
     await start(b)
-    await rest()
+    await until_quiet()
     assert "model_went_back" not in str(a.peer.status()["problems"])  # It looks like any restart.
     await assert_rollback_gives(trained, 1, a, b)
 
@@ -413,7 +414,7 @@ def test_trained_model_outlasts_a_restored_trainer_that_saves_alone(tmp_path, un
         for letter in unsent:
             await train(a, 2000 * letter)
         await start(b)
-        await rest()
+        await until_quiet()
         for letter in "XY":
             await train(a, 2000 * letter)
         await assert_rollback_gives(2000 * "T", trained.sequence, a, b)

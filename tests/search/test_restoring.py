@@ -12,7 +12,8 @@ from ringgossip.errors import TimedOut
 from tests.search import virtual_time
 from tests.search.files import content, labels, labels_in
 from tests.search.machine import Machine
-from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, Start, everything, on, save
 
 KINDS = ["files", "games"]
 PATHS = ("files/train.log", "games/games.jsonl", "games/games.db")
@@ -28,7 +29,7 @@ async def write(author: Machine) -> None:
 async def run_and_write(start: Start, author: Machine) -> None:
     await write(author)
     await start(author)
-    await rest()
+    await until_quiet()
     await author.peer.hand_over()  # As at SIGTERM: an upload may be waiting for its interval.
     await author.stop(cleanly=True)
 
@@ -95,7 +96,7 @@ def test_restarts_that_a_holder_missed_are_no_restore(tmp_path, runs):
     @on(a=AUTHOR, b={})
     async def story(start: Start, a, b) -> None:
         await write(a)
-        await rest()
+        await until_quiet()
         await b.stop()
         await a.stop()
         for number in range(runs):
@@ -187,14 +188,14 @@ async def lose_index(start: Start, machine: Machine) -> None:
 @on(a=AUTHOR, b={})
 async def test_drain_fails_until_the_records_of_a_lost_index_are_back(start: Start, a, b) -> None:
     await write(a)
-    await rest()
+    await until_quiet()
     await a.stop(cleanly=True)
     await lose_index(start, b)
     result = await b.peer.drain()
     assert not result.complete
     assert {*result.not_covered} == {str(b.data / "replicas" / path.replace("/", "/a/")) for path in PATHS}
     await start(a)
-    await rest()
+    await until_quiet()
     assert (await b.peer.drain()).complete
 
 
@@ -202,9 +203,9 @@ async def test_drain_fails_until_the_records_of_a_lost_index_are_back(start: Sta
 async def test_drain_fails_until_the_predecessors_of_a_lost_index_are_moved(start: Start, a, b) -> None:
     for keys in ({"games": 3}, {"games": 1, "delete_games": 1}):
         await a.programs.save(a.work / "games/games.db", keys)
-        await rest()
+        await until_quiet()
     await lose_index(start, b)
-    await rest()
+    await until_quiet()
     result = await b.peer.drain()
     assert not result.complete and result.not_covered == (str(b.data / "replicas/games/a/games.db@1"),)
     Path(*result.not_covered).unlink()
@@ -222,7 +223,7 @@ async def restore_trainer(start: Start, trainer: Machine) -> None:
     await trainer.stop(cleanly=True)
     backup = shutil.copytree(trainer.disk, trainer.disk.with_suffix(".backup"))
     await start(trainer)
-    await rest()
+    await until_quiet()
     await save(trainer, "models/last", "models/step-2", text="newer")
     await trainer.stop()
     shutil.rmtree(trainer.disk)
@@ -241,13 +242,13 @@ def test_restored_model_with_a_new_mtime_does_not_count(tmp_path, is_alone):
         await trio.sleep(70)
         if is_alone:
             await start(b)
-            await rest()
+            await until_quiet()
         await a.stop(cleanly=True)
         await start(a)
-        await rest()
+        await until_quiet()
         assert (b.work / "models/last").read_text() == "newer"
         await a.peer.publish("models", a.work / "models/last")
-        await rest()
+        await until_quiet()
         assert (b.work / "models/last").read_text() == "old"
 
     story(tmp_path)
@@ -268,7 +269,7 @@ async def test_restored_model_does_not_pass_for_the_newest(start: Start, a, b) -
 async def test_restored_trainer_is_told_how_to_get_its_later_checkpoints(start: Start, a, b) -> None:
     await restore_trainer(start, a)
     await start(a)
-    await rest()
+    await until_quiet()
     found = {problem["code"]: problem for problem in a.peer.status()["problems"]}
     assert "step-2" in found["left_behind"]["text"]
     assert f"--deliver models={a.work / 'models'}" in found["left_behind"]["remedy"]
@@ -293,7 +294,7 @@ def test_keys_that_are_unpacked_after_a_first_start_count_as_a_restore(tmp_path,
         with pytest.raises(TimedOut):
             await everything(a)
         await start(b)
-        await rest()
+        await until_quiet()
         assert {*await everything(a)} == {*await everything(b)} == {"step-1", *own}
 
     story(tmp_path)

@@ -9,7 +9,8 @@ import trio
 from ringgossip._base import disks
 from tests.search.files import labels_in
 from tests.search.machine import Machine
-from tests.search.test_delivering import Start, on, rest
+from tests.search.quiet import until_quiet
+from tests.search.test_delivering import Start, on
 from tests.search.test_extracting import PAIR
 
 
@@ -21,7 +22,7 @@ def roomy_disk(monkeypatch, tmp_path):
 
 async def roll(player: Machine, games: int = 2) -> None:
     await player.programs.save(player.work / "games/s.db", {"games": games, "delete_games": games})
-    await rest()
+    await until_quiet()
 
 
 def warnings(machine: Machine) -> list[str]:
@@ -58,7 +59,7 @@ async def test_deleted_games_outlast_the_writes_of_a_reader(start: Start, a, b) 
             reader.execute("ALTER TABLE games ADD COLUMN seen")
         await roll(a)
         await start(b)
-        await rest()
+        await until_quiet()
     await b.peer.gc()
     files = list(b.data.glob("damaged/*"))
     assert len(files) == 2 and labels_in(*files, b.data / "replicas") == a.programs.labels
@@ -75,7 +76,7 @@ async def test_drain_fails_for_a_predecessor_that_was_written_to(start: Start, a
     with closing(sqlite3.connect(b.data / "replicas/games/a/s.db@1")) as reader:
         reader.execute("CREATE TABLE seen(game_id)")
     await start(b)
-    await rest()
+    await until_quiet()
     assert warnings(b) == ["deleted_games_set_aside"] and not (await b.peer.drain()).complete
 
 
@@ -90,7 +91,7 @@ async def test_changed_replica_is_reported_if_its_successor_has_fewer_games(star
     await roll(a, 4)
     await stop_and_change_replica(b)
     await a.programs.save(a.work / "games/s.db", {"games": 1, "delete_games": 3})
-    await rest()
+    await until_quiet()
     await start(b)
     await trio.sleep(60)
     await b.peer.gc()
@@ -107,7 +108,7 @@ async def test_changed_replica_of_an_earlier_epoch_is_reported_unless_held_intac
     await stop_and_change_replica(b)
     (a.work / "games/s.db").rename(a.work / "s.db")
     await a.programs.save(a.work / "games/s.db", {"games": 6})
-    await rest()
+    await until_quiet()
     await start(b)
     await trio.sleep(60)
     assert labels_in(b.data / "replicas") == a.programs.labels and not warnings(b)
@@ -115,7 +116,7 @@ async def test_changed_replica_of_an_earlier_epoch_is_reported_unless_held_intac
     await b.stop()
     (b.data / "replicas/games/a/s.db@1").unlink()
     await start(b)
-    await rest()
+    await until_quiet()
     assert warnings(b) == ["deleted_games_set_aside"]
 
 
@@ -124,7 +125,7 @@ async def test_changed_last_copy_is_reported_while_an_older_version_has_its_path
     await roll(a)
     await c.stop(cleanly=True)
     await a.programs.save(a.work / "games/s.db", {"games": 2})
-    await rest()
+    await until_quiet()
     await a.stop(cleanly=True)
     await b.stop(cleanly=True)
     with closing(sqlite3.connect(b.work / "games/a/s.db")) as reader:
@@ -147,7 +148,7 @@ async def test_deleted_rows_stay_although_they_name_no_game(start: Start, a, b) 
         writer.execute("CREATE TABLE games(id INTEGER PRIMARY KEY)")
         writer.execute("CREATE TABLE positions(board)")
         writer.executemany("INSERT INTO positions VALUES(?)", [(board,) for board in range(100)])
-    await rest()
+    await until_quiet()
     with closing(sqlite3.connect(a.work / "games/s.db")) as writer, writer:
         writer.execute("DELETE FROM positions")
     await trio.sleep(60)

@@ -10,6 +10,7 @@ import trio
 from stores import MIB, content, fill, manifest_of, record_of
 
 from ringgossip.errors import TimedOut
+from tests.search.quiet import until_quiet
 from tests.search.test_delivering import Start, on
 
 GAMES = {"kind": "games"}
@@ -24,7 +25,7 @@ def games_after(path: Path, script: str = "") -> int:
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
 async def test_database_that_a_reader_wrote_to_stays_delivered_during_its_repair(start: Start, a, b) -> None:
     games_after(a.work / "games/s.db", PLAY)
-    await trio.sleep(60)
+    await until_quiet(60)
     await a.stop()
     path = b.work / "games/a/s.db"
     games_after(path, "ALTER TABLE games ADD COLUMN excluded")
@@ -40,7 +41,7 @@ async def test_database_that_a_reader_wrote_to_stays_delivered_during_its_repair
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
 async def test_stop_names_a_changed_copy_whose_other_holder_has_just_died(start: Start, a, b) -> None:
     games_after(a.work / "games/s.db", PLAY)
-    await trio.sleep(60)
+    await until_quiet(60)
     await a.stop()
     games_after(b.work / "games/a/s.db", "ALTER TABLE games ADD COLUMN excluded")
     said = []
@@ -53,7 +54,7 @@ async def test_stop_names_a_changed_copy_whose_other_holder_has_just_died(start:
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
 async def test_changed_last_copy_is_usable_but_fails_a_drain_until_moved(start: Start, a, b) -> None:
     games_after(a.work / "games/s.db", PLAY)
-    await trio.sleep(60)
+    await until_quiet(60)
     await a.stop()
     games_after(b.work / "games/a/s.db", "ALTER TABLE games ADD COLUMN excluded")
     await trio.sleep(30)
@@ -71,7 +72,7 @@ async def test_changed_last_copy_is_usable_but_fails_a_drain_until_moved(start: 
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
 async def test_wait_for_a_delivered_name_takes_a_changed_copy_only_as_the_last(start: Start, a, b) -> None:
     games_after(a.work / "games/s.db", PLAY)
-    await trio.sleep(60)
+    await until_quiet(60)
     path = b.work / "games/a/s.db"
     games_after(path, PLAY)
     repaired = await b.peer.wait_for("games", "s.db", delivered=True)
@@ -92,7 +93,7 @@ async def test_wait_for_a_delivered_name_takes_a_changed_copy_only_as_the_last(s
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES | {"link": False}]})
 async def test_status_warns_of_a_replaced_copy_only_if_readers_use_a_wal(start: Start, a, b) -> None:
     games_after(a.work / "games/s.db", PLAY)
-    await trio.sleep(60)
+    await until_quiet(60)
     for script, warns in ("", False), ("PRAGMA journal_mode=WAL", True):
         games_after(b.work / "games/a/s.db", script)
         games = games_after(a.work / "games/s.db", PLAY)
