@@ -1,13 +1,17 @@
-"""Shared fixtures, the import path for `helpers/`, and the Hypothesis profile."""
+"""Shared fixtures, the import path for `helpers/`, the order of tests, and the Hypothesis profile."""
 
+import fcntl
 import gc
 import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Generator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -15,7 +19,8 @@ from trio.testing import MockClock
 
 from ringgossip.identity.authority import create_cluster, enroll
 
-sys.path.insert(0, str(Path(__file__).parent / "helpers"))
+_TESTS = Path(__file__).parent
+sys.path.insert(0, str(_TESTS / "helpers"))
 
 # Let the processes that tests start cache bytecode: they then start three times faster. Where the user wants
 # none beside the sources, it goes to pytest's cache.
@@ -39,31 +44,55 @@ settings.register_profile(
 settings.load_profile("ringgossip")
 settings.register_profile("random", settings.get_profile("ringgossip"), derandomize=False)
 
+# These folders test whole clusters, so their tests are `slow` without a mark of their own.
+_SLOW_FOLDERS = [_TESTS / name for name in ("cluster", "search")]
+_LONGEST_FOLDERS = ("cluster", "search", "stories")
+
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep pytest-xdist from overruling the order that `pytest_collection_modifyitems` chooses."""
+    """Keep pytest-xdist from overruling our order, and collect garbage as rarely as a peer does."""
     config.option.loadscopereorder = False
+    gc.set_threshold(10_000)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Skip Linux-only tests on other systems, including the one that `tests/portable` emulates.
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Import a test file in one worker at a time: the first compiles it, and the others load its bytecode.
 
-    Under pytest-xdist, run slow files first so that the workers finish together.
+    Otherwise every worker compiles the whole suite in a new checkout.
     """
-    if not hasattr(os, "posix_fadvise"):
-        for item in items:
-            if item.get_closest_marker("linux"):
-                item.add_marker(pytest.mark.skip(reason="only Linux can do this"))
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as file:
+        with suppress(OSError):  # NFS locks only files that are open for writing.
+            fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> Generator[None, None, None]:
+    """Add the marks that follow from a test's folder and from the system, before `-m` selects by them.
+
+    Under pytest-xdist, run long files first so that the workers finish together.
+    """
+    is_linux = hasattr(os, "posix_fadvise")  # `tests/portable` removes it, to emulate another system.
+    for item in items:
+        if item.path.parent in _SLOW_FOLDERS:
+            item.add_marker(pytest.mark.slow)
+        if not is_linux and item.get_closest_marker("linux"):
+            item.add_marker(pytest.mark.skip(reason="only Linux can do this"))
+    yield
     if hasattr(config, "workerinput"):
-        slow = {item.path for item in items if item.get_closest_marker("slow")}
-        items.sort(key=lambda item: (item.path not in slow, "cluster" not in item.path.parts))
+        slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
+        items.sort(key=lambda item: (item.path.parent.name not in _LONGEST_FOLDERS, -slow[item.path]))
 
 
 def pytest_collection_finish() -> None:
-    """Freeze collected objects, and collect garbage as rarely as a peer does: it saves CPU in most tests."""
+    """Freeze collected objects, so that the garbage collector does not visit them in every test."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(10_000)
 
 
 @pytest.fixture

@@ -223,14 +223,19 @@ def test_every_subpackage_has_a_layer() -> None:
     assert {module.room for module in MODULES} - {""} <= set(FLOOR_OF)
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 def test_imports_point_down_and_never_sideways() -> None:
     assert [line for module in MODULES for line in floor_violations(module)] == []
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 def test_pure_packages_import_no_io_clock_or_randomness() -> None:
     assert [line for module in MODULES for line in impure_imports(module)] == []
 
 
+@pytest.mark.slow
 def test_other_packages_use_only_inputs_and_queries_of_the_core() -> None:
     assert [line for module in MODULES for line in reach_ins(module)] == []
 
@@ -246,14 +251,18 @@ def test_no_query_is_an_input_in_disguise() -> None:
     assert [name for name, text in returns.items() if text == "None" or "core.Send" in text] == []
 
 
+@pytest.mark.slow
 def test_every_module_has_a_docstring_and_no_print() -> None:
     assert [line for module in MODULES for line in style_violations(module)] == []
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 def test_there_are_no_import_cycles() -> None:
     assert cycles(MODULES) == []
 
 
+@pytest.mark.slow
 def test_no_test_measures_real_time_or_defines_its_own_poller() -> None:
     tests = Path(__file__).parent
     paths = sorted(set(tests.rglob("*.py")) - {tests / "helpers" / "waiting.py"})

@@ -53,6 +53,8 @@ def model(folder: Path, name: str, size: int = 200_000) -> Path:
     return path
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 def test_published_file_reaches_a_waiting_client(pair: tuple[Client, Client], tmp_path: Path) -> None:
     alice, bob = pair
     heard: list[tuple[str, int, int]] = []
@@ -137,6 +139,7 @@ def test_listener_receives_events_and_ends_on_timeout(
     assert now == 1000.0
 
 
+@pytest.mark.slow
 def test_threads_share_one_client(pair: tuple[Client, Client]) -> None:
     alice, _ = pair
     with ThreadPoolExecutor(16) as pool:
@@ -252,6 +255,7 @@ print(Client(".").status())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can pretend to be somebody else")
 @pytest.mark.parametrize("system", ["linux", "elsewhere"])

@@ -40,6 +40,7 @@ def mistyped(value: object) -> Iterator[object]:
             yield from ([*value[:place], other, *value[place + 1 :]] for other in mistyped(part))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_decoder_accepts_samples_and_raises_only_its_error(table: dict[str, Decoder], name: str) -> None:
     if name not in table:

@@ -64,6 +64,7 @@ def forget() -> Iterator[None]:
     reset_auto_sync_daemon()
 
 
+@pytest.mark.slow
 @in_both_loops
 def test_a_sync_moves_data_from_either_loop(
     run: Run,
@@ -122,6 +123,7 @@ def test_a_priority_sync_pulls_from_the_source(
     assert two.client.artifacts("models", name=name)[0].complete
 
 
+@pytest.mark.slow
 @in_both_loops
 def test_daemon_starts_a_peer_if_none_runs(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_cluster(tmp_path, "solo")
@@ -145,6 +147,7 @@ def test_daemon_starts_a_peer_if_none_runs(run: Run, tmp_path: Path, monkeypatch
     run(main)
 
 
+@pytest.mark.slow
 def test_environment_variables_suffice_to_run_a_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_cluster(tmp_path, "solo")
     monkeypatch.chdir(tmp_path)

@@ -11,6 +11,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 from manual import MANUAL, REPOSITORY, TEXTS, table_rows
 
@@ -100,6 +101,7 @@ def test_manual_lists_every_kind_and_strategy() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_messages_on_the_problems_page_exist_in_the_code() -> None:
     said = " ".join(
         node.value
@@ -172,6 +174,8 @@ def with_value(example: dict[str, Any], name: str, value: object) -> dict[str, A
     return example | {first: with_value(example[first], rest, value) if rest else value}
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 def test_the_configuration_page_has_every_key_with_an_example_and_its_default(tmp_path: Path) -> None:
     documented = documented_keys()
     assert set(documented) == {knob.name for knob in knobs()}
@@ -191,6 +195,7 @@ def test_the_configuration_page_has_every_key_with_an_example_and_its_default(tm
             assert knob.default in (None, (), ""), f"{knob.name}: its default is not stated"
 
 
+@pytest.mark.slow
 def test_every_example_of_the_configuration_page_works_as_a_variable(tmp_path: Path) -> None:
     for example, _, _ in documented_keys().values():
         variables = {

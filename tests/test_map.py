@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 import ringgossip
 
 PACKAGE = Path(ringgossip.__file__).parent
@@ -50,6 +52,7 @@ def test_every_package_is_on_the_map() -> None:
     assert missing_rooms(MAP.read_text(encoding="utf-8"), PACKAGE) == []
 
 
+@pytest.mark.slow
 def test_every_module_says_what_it_does_in_its_first_line() -> None:
     def is_described(path: Path) -> bool:
         text = path.read_text(encoding="utf-8")

@@ -11,6 +11,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from waiting import until
 
 from tests.test_readme import PAGES, Machines, make_games
@@ -23,6 +24,7 @@ class Hosts(Machines):
         return {"RINGGOSSIP_LISTEN": self.listen.get(machine, "127.0.0.1:0")}
 
 
+@pytest.mark.slow
 def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> None:
     machines, net = Hosts(tmp_path), f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
     machines.addresses = {"10.0.0.4": f"{net}.1", "10.0.0.5": f"{net}.2"}

@@ -308,6 +308,7 @@ def test_the_readme_can_be_followed_between_two_network_namespaces(tmp_path: Pat
     assert join in (said := (tmp_path / "A.out").read_text()) and f"{lan.address['A']}:7946" in said
 
 
+@pytest.mark.slow
 def test_enrolling_can_be_followed_from_its_first_command_to_its_last(cluster: Machines) -> None:
     follow(cluster, "enrolling.md")
     written, delivered = (cluster.here(name) / "checkpoints/model.pth" for name in ("A", "gpu-1"))
@@ -323,6 +324,7 @@ def test_every_node_yaml_is_valid_on_the_first_machine(cluster: Machines, tmp_pa
         assert load_config(tmp_path / block.place, cluster.settings("A")).node == "A"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
     [
@@ -335,6 +337,7 @@ def test_a_page_of_the_manual_can_be_followed(cluster: Machines, page: str) -> N
     follow(cluster, page)
 
 
+@pytest.mark.slow
 def test_the_commands_page_names_every_key_of_json(cluster: Machines) -> None:
     told = {row[0].strip("`"): set(re.findall(r"`([^`]+)`", row[1])) for row in table_rows("commands.md")}
 
@@ -360,6 +363,7 @@ def missing_lines(wanted: str, printed: str) -> list[list[str]]:
     return left
 
 
+@pytest.mark.slow
 def test_output_comparison_ignores_only_spacing_and_extra_lines() -> None:
     assert missing_lines("a 1 MiB\nb gpu-2", "a  1 MiB\nnoise\nb gpu-2\n") == []
     assert missing_lines("a 1 MiB\nb gpu-2", "a 1 MiB\nb gpu-9\n") == [["b", "gpu-2"]]

@@ -109,6 +109,7 @@ def test_a_peer_that_starts_without_the_kind_keeps_its_files_for_the_next_start(
         assert len(world.nodes[1].disk.holdings) == 1
 
 
+@pytest.mark.slow
 def test_a_new_kind_is_replicated_between_real_peers_beside_one_that_lacks_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,6 +168,7 @@ def test_a_new_strategy_makes_its_copies_in_the_simulator() -> None:
     assert sum(len(node.disk.holdings) for node in world.nodes) == 3  # its own and two copies
 
 
+@pytest.mark.slow
 def test_a_new_strategy_makes_its_copies_on_real_peers_and_status_shows_it(tmp_path: Path) -> None:
     add_careful()
     make_cluster(tmp_path, "a", "b", "c")

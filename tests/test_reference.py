@@ -74,6 +74,7 @@ def on_node_1(cluster: dict[str, PeerProcess], monkeypatch: pytest.MonkeyPatch) 
     AutoSyncDaemon._instance = None
 
 
+@pytest.mark.slow
 def test_programmatic_sync(cluster: dict[str, PeerProcess]) -> None:
     async def main() -> None:
         instance = SyncFacade.get_instance()

@@ -14,7 +14,8 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.torch import latest, save
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # torch calls sparse layouts beta
+# torch warns that sparse layouts are in beta.
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
 Pair = namedtuple("Pair", "value step")
 

@@ -265,6 +265,7 @@ print(json.dumps([
 """
 
 
+@pytest.mark.slow
 @each_release
 def test_released_clients_and_peers_work_with_ours(
     version: str, alice: PeerProcess, released: dict[str, Path], tmp_path: Path

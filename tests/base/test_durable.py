@@ -46,6 +46,7 @@ def test_full_sync_falls_back_only_where_it_is_unsupported(
     assert calls_of(WRITE, tmp_path, error) == expected
 
 
+@pytest.mark.slow
 def test_data_and_the_index_are_fully_synced(tmp_path: Path) -> None:
     work = (
         "from ringgossip._base.durable import sync_data; sync_data(os.open('.', os.O_RDONLY)); "

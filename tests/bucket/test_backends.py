@@ -42,6 +42,7 @@ def test_symlink_in_a_folder_changes_nothing_outside(tmp_path: Path, link: str) 
     assert mine.read_bytes() == b"mine"
 
 
+@pytest.mark.slow
 def test_objects_are_written_read_and_deleted(backend: Backend) -> None:
     key = "files/a b/100%25 #1?+é~[x]@01/net.pt"
     put(backend, key, b"0123456789")
@@ -56,6 +57,7 @@ def test_objects_are_written_read_and_deleted(backend: Backend) -> None:
         backend.get(key, 0, 1)
 
 
+@pytest.mark.slow
 def test_large_object_is_whole_or_absent(backend: Backend) -> None:
     piece = os.urandom(2**20)
 

@@ -43,6 +43,7 @@ def accept(backend: Backend, refusal: Result) -> None:
     backend.put(re.search(r"identity/\S+", refusal.reason)[0], [], 0)
 
 
+@pytest.mark.slow
 def test_vanished_marker_stops_every_write_and_count(backend: Backend, tmp_path: Path) -> None:
     marker, run = node(backend, tmp_path / "a"), Mock()
     scan(marker)
@@ -53,6 +54,7 @@ def test_vanished_marker_stops_every_write_and_count(backend: Backend, tmp_path:
     assert not run.called and not markers(backend)
 
 
+@pytest.mark.slow
 def test_one_file_accepts_a_change_for_all_nodes_and_only_once(backend: Backend, tmp_path: Path) -> None:
     a, b = node(backend, tmp_path / "a"), node(backend, tmp_path / "b")
     assert (before := scan(a).marker) == scan(b).marker

@@ -122,6 +122,7 @@ def play(path: Path, sql: str = "INSERT INTO games VALUES(NULL, 'completed', ran
     return path.read_bytes()
 
 
+@pytest.mark.slow
 def test_checkpoint_is_a_plain_file_and_comes_back(backend: Backend, tmp_path: Path) -> None:
     writer, reader = pair(backend, tmp_path)
     data = content(9 * 2**20 + 5)
@@ -143,6 +144,7 @@ def test_folder_is_stored_as_its_files(backend: Backend, tmp_path: Path) -> None
     assert reader.fetch(record) == data
 
 
+@pytest.mark.slow
 def test_every_version_of_a_changing_file_comes_back(backend: Backend, tmp_path: Path) -> None:
     writer, reader = pair(backend, tmp_path)
     rng, data, versions = random.Random(5), content(5 * CHUNK), {}
@@ -185,6 +187,7 @@ def test_new_metadata_and_a_repeated_upload_send_no_content(folder: Path, tmp_pa
     assert reader.fetch(record) == data
 
 
+@pytest.mark.slow
 def test_long_chain_gets_a_new_base_and_a_scan_skips_it(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -489,6 +492,7 @@ def history(writer: Node, path: Path, *changes: str) -> None:
         writer.publish(path.read_bytes(), metadata={"games_total": total, "games_completed": 0})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("second", "third", "is_lost"),
     [
@@ -632,6 +636,7 @@ def test_prune_keeps_the_last_chain_of_each_epoch_of_json_lines(
 # --- the script -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_script_alone_restores_the_newest_intact_version(backend: Backend, tmp_path: Path) -> None:
     writer, _ = pair(backend, tmp_path)
     backend.put("restore.py", [b"older"], 5)

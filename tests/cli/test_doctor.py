@@ -72,6 +72,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[PeerProcess, PeerProcess]]:
     bob.kill()
 
 
+@pytest.mark.slow
 def test_healthy_peers_pass_every_check(pair: tuple[PeerProcess, PeerProcess], doctor: Doctor) -> None:
     for peer in pair:
         code, told = doctor("--config", peer.config)
@@ -84,6 +85,7 @@ def test_healthy_peers_pass_every_check(pair: tuple[PeerProcess, PeerProcess], d
     assert said(told, "credentials")[1].startswith("bob of ringrift, valid until ")
 
 
+@pytest.mark.slow
 def test_running_peer_is_checked_without_a_config_file(
     pair: tuple[PeerProcess, PeerProcess], doctor: Doctor
 ) -> None:
@@ -93,6 +95,7 @@ def test_running_peer_is_checked_without_a_config_file(
     assert said(told, "peer")[1].startswith("alice is healthy")
 
 
+@pytest.mark.slow
 def test_seeds_are_probed_when_no_peer_runs(
     pair: tuple[PeerProcess, PeerProcess], doctor: Doctor, tmp_path: Path
 ) -> None:
@@ -117,6 +120,7 @@ def test_seeds_are_probed_when_no_peer_runs(
     assert do is not None and "start a peer there" in do
 
 
+@pytest.mark.slow
 def test_port_in_use_is_reported(
     pair: tuple[PeerProcess, PeerProcess], doctor: Doctor, tmp_path: Path
 ) -> None:

@@ -243,6 +243,7 @@ def script(tmp_path: Path, capsys: Captured) -> Iterator[subprocess.Popen[bytes]
         process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("ringgossip") is None, reason="the script needs the installed command")
 def test_a_rented_machine_joins_survives_a_crash_and_ends_when_asked(
     script: subprocess.Popen[bytes], tmp_path: Path
@@ -304,6 +305,7 @@ def test_node_yaml_replaces_only_the_scripts_settings_that_it_names(
     assert printed == f"peer {flags}\n"
 
 
+@pytest.mark.slow
 def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
     tmp_path: Path, capsys: Captured
 ) -> None:

@@ -60,6 +60,7 @@ def test_json_output_is_one_object(capsys: Captured) -> None:
     assert said["topic"] == "networks" and "7946" in said["text"]
 
 
+@pytest.mark.slow
 def test_terminal_gets_rendered_markdown() -> None:
     ours, theirs = pty.openpty()
     process = subprocess.Popen(

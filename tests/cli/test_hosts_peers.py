@@ -69,6 +69,7 @@ def alive(peer: PeerProcess) -> list[str]:
     return sorted(member["name"] for member in peer.client.members() if member["state"] == "alive")
 
 
+@pytest.mark.slow
 def test_hosts_join_obey_limits_and_warn_of_missing_copies(fleet: Fleet) -> None:
     train, thin, vast = (fleet.peers[name] for name in NAMES)
     # No seeds are configured: the file's ready hosts serve as seeds.

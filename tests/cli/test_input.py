@@ -37,6 +37,7 @@ def test_all_and_none_mean_the_same_everywhere(
         assert f"--{option}" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -62,6 +62,7 @@ def as_text(capsys: Captured, *arguments: object, code: int = 0) -> str:
     return capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_members_includes_the_local_node(pair: tuple[PeerProcess, PeerProcess], capsys: Captured) -> None:
     alice, _ = pair
     members = as_json(capsys, "members", "--data", alice.data)["members"]
@@ -227,6 +228,7 @@ def test_commands_find_the_peer_by_its_configuration(pair, capsys, tmp_path, mon
     assert "there is no file missing.yaml" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_transfers_are_shown_while_they_last(
     pair: tuple[PeerProcess, PeerProcess], capsys: Captured, tmp_path: Path
 ) -> None:
@@ -254,6 +256,7 @@ def test_transfers_are_shown_while_they_last(
     bob.client.wait_for("models", "stopped.pth", timeout=TIMEOUT)
 
 
+@pytest.mark.slow
 def test_uploads_show_receiver_and_rate(
     pair: tuple[PeerProcess, PeerProcess], capsys: Captured, tmp_path: Path
 ) -> None:
@@ -288,6 +291,7 @@ def test_transfers_works_with_a_peer_that_lacks_uploads(
     assert as_text(capsys, "transfers") == "Nothing is being received.\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--json"]])
 def test_watch_prints_each_event_on_its_line(
     pair: tuple[PeerProcess, PeerProcess], capsys: Captured, tmp_path: Path, options: list[str]

@@ -22,6 +22,8 @@ from ringgossip import events
 from ringgossip.cli import main
 from ringgossip.cli.event_text import level
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., PeerProcess]
 
 
@@ -122,6 +124,7 @@ def test_a_second_signal_ends_a_draining_peer_at_once(start: Start, folder: Path
     assert peer.end() == 128 + signal.SIGTERM
 
 
+@pytest.mark.essential
 def test_peer_with_a_drain_time_drains_before_it_exits(start: Start, folder: Path) -> None:
     alice = start("alice").ready()
     bob = start("bob", drain_seconds=TIMEOUT, seeds=[alice.address]).ready()

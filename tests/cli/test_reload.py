@@ -68,6 +68,7 @@ def test_a_mistake_in_the_file_is_one_line_and_changes_nothing(peer: PeerProcess
     assert "alice.yaml:5" in line
 
 
+@pytest.mark.slow
 def test_role_change_updates_the_plans(peer: PeerProcess, tmp_path: Path) -> None:
     model = tmp_path / "best.pth"
     model.write_bytes(bytes(1000))

@@ -63,6 +63,7 @@ async def test_dropped_folder_is_reported_only_while_it_has_unsent_data(config, 
         assert await unpublished(peer) == [file.name]
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_commit_to_the_wal_of_a_dropped_folder_fails_a_drain(config, folder):
     with closing(sqlite3.connect(folder / "a.db", isolation_level=None)) as database:
@@ -89,6 +90,7 @@ async def test_shared_folder_fails_a_drain_once_it_has_vanished(config, folder):
         assert not (await peer.drain(60)).unpublished
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_file_among_games_fails_no_drain_if_another_entry_sends_it(config, folder):
     for name in ("a.pgn", "b.txt"):

@@ -75,6 +75,7 @@ def untouched(files: dict[str, tuple[str, int]]) -> bool:
     return all(Path(path).stat().st_ino == inode for path, inode in files.values())
 
 
+@pytest.mark.slow
 def test_withdraw_unlists_the_artifact_and_keeps_its_files(
     peers: Peers, tmp_path: Path, capsys: Captured
 ) -> None:

@@ -15,6 +15,7 @@ from ringgossip.cli import main
 QUICK = {"ringgossip.node.gone_nodes.INTERVAL": 0.1, "ringgossip.protocol.membership.absences.REJOINING": 0}
 
 
+@pytest.mark.slow
 def test_games_of_a_gone_player_end_and_others_are_named(tmp_path: Path, capsys, monkeypatch) -> None:
     monkeypatch.setattr("peers.FOUNDER", FOUNDER | QUICK)
     gone = ("player", "pinned", "replaced")

@@ -52,6 +52,7 @@ def told(capsys: Captured, command: str, code: int) -> dict[str, Any]:
     return said
 
 
+@pytest.mark.slow
 def test_a_failing_seed_prints_the_one_command_that_replays_it(strict: Path, capsys: Captured) -> None:
     story = shlex.quote(str(strict))
     batch = told(capsys, f"ringgossip simulate {story} --seeds 0..9 --jobs 2", code=1)
@@ -68,6 +69,7 @@ def test_a_failing_seed_prints_the_one_command_that_replays_it(strict: Path, cap
         assert replay in text.out and replay in text.err  # at once, and again in the verdict
 
 
+@pytest.mark.slow
 def test_shrink_yields_a_minimal_failing_story(strict: Path, tmp_path: Path, capsys: Captured) -> None:
     batch = told(capsys, f"ringgossip simulate {shlex.quote(str(strict))} --seeds 0..9", code=1)
     seed = max((each["seed"] for each in batch["failed"]), key=lambda seed: seed)
@@ -102,6 +104,7 @@ def test_a_bug_that_needs_no_fault_shrinks_to_no_fault_at_all(
     assert yaml.safe_load(said["yaml"])["faults"] == []
 
 
+@pytest.mark.slow
 def test_state_machine_crash_is_located_and_the_sweep_continues(
     strict: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +129,7 @@ safety: 30
     assert list(fault) == ["crash"] and "about: Crashes with --seed 1" in least["yaml"]
 
 
+@pytest.mark.slow
 def test_shrunk_cluster_file_story_runs_from_another_folder(tmp_path: Path, capsys: Captured) -> None:
     shipped = Path(__file__).parents[2] / "simulations"
     text = (shipped / "real_cluster.yaml").read_text()
@@ -145,6 +149,7 @@ def test_shrinking_a_passing_seed_is_an_error(strict: Path, capsys: Captured) ->
     assert says(capsys.readouterr().err.strip(), "seed 0 ... nothing to shrink")
 
 
+@pytest.mark.slow
 def test_diff_compares_seeds_and_traces(strict: Path, tmp_path: Path, capsys: Captured) -> None:
     trace = tmp_path / "trace"
     assert main(["simulate", str(strict), "--seed", "3", "--trace", str(trace)]) in (0, 1)
@@ -202,6 +207,7 @@ def test_conflicting_options_and_bad_paths_are_refused_early(
     assert capsys.readouterr().err == Saying(f"error: {line}")
 
 
+@pytest.mark.slow
 def test_bad_scheduler_and_empty_trace_are_one_line_errors(
     strict: Path, tmp_path: Path, capsys: Captured
 ) -> None:
@@ -253,6 +259,7 @@ def test_unreached_sometimes_promise_fails_the_sweep(strict: Path, capsys: Captu
     assert "NEVER   no seed reached NameTakenOver" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_ctrl_c_stops_a_sweep_and_prints_a_resume_command(strict: Path, capsys: Captured, jobs: int) -> None:
     # Every seed fails and is reported immediately, which shows when some have finished.
@@ -285,6 +292,7 @@ def test_an_installed_story_is_run_by_its_name(capsys: Captured) -> None:
     assert told(capsys, f"ringgossip simulate {path} --nodes 3", code=0)["hash"] == by_name["hash"]
 
 
+@pytest.mark.slow
 def test_the_installed_stories_are_listed(capsys: Captured) -> None:
     stories = told(capsys, "ringgossip simulate --list", code=0)["stories"]
     listed = {story["name"]: story["about"] for story in stories}

@@ -13,6 +13,8 @@ from ringgossip.simulation.explore.drawing import draw
 from ringgossip.simulation.explore.search import drawn
 from ringgossip.simulation.stories.running import run_story
 
+pytestmark = pytest.mark.slow
+
 Captured = pytest.CaptureFixture[str]
 BUG = BUGS["no_epoch_is_signed"]
 
@@ -32,7 +34,6 @@ def test_workers_and_single_seeds_run_the_same_stories(capsys: Captured) -> None
     assert run_story(drawn(3), 3).hash == batch["hashes"]["3"]
 
 
-@pytest.mark.slow
 def test_failure_is_printed_as_a_small_story_that_replays_it(
     capsys: Captured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,6 +41,7 @@ def rows_of(path: Path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
+@pytest.mark.slow
 def test_every_combination_is_run_with_every_seed_and_has_a_row(story: Path, capsys: Captured) -> None:
     path = story.with_name("out.csv")
     asked = ["simulate", str(story), "--sweep", "peers=4,2,4", "--sweep", "network.latency=0.01,0.1"]
@@ -79,6 +80,7 @@ def test_the_table_has_the_median_and_the_band_of_the_seeds() -> None:
     assert spread(rows[-1:], "overhead") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "line"),
     [
@@ -115,6 +117,7 @@ def test_missing_matplotlib_is_reported_before_running(
     assert capsys.readouterr().err == "error: --plot needs matplotlib: pip install matplotlib\n"
 
 
+@pytest.mark.slow
 def test_the_plot_has_a_panel_for_each_measure_and_is_the_same_each_time(story: Path) -> None:
     pytest.importorskip("matplotlib")
     path = story.with_name("out.svg")

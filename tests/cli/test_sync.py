@@ -80,6 +80,7 @@ def test_drain_reports_under_replicated_artifacts(pair: Pair, capsys: Captured) 
     assert as_json(capsys, "drain", "--data", boss.data)["not_covered"] == ["models/alice/net.safetensors@1"]
 
 
+@pytest.mark.slow
 def test_drain_names_the_problem_of_the_bucket(tmp_path: Path, capsys: Captured) -> None:
     make_cluster(tmp_path, "alice")
     (markers := tmp_path / "nas" / "identity").mkdir(parents=True)

@@ -5,7 +5,6 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-import pytest
 from cluster import Cluster, Node, everywhere
 from deliveries import arrives, publish
 from releases import NEWEST, python_of
@@ -51,7 +50,6 @@ def known(node: Node) -> int:
     return len(node.client.artifacts(unlisted=True))
 
 
-@pytest.mark.slow
 def test_released_newcomer_gets_listed_and_archived_records(cluster: Cluster, tmp_path: Path) -> None:
     """The listed records come first, followed by an empty `Records`."""
     ours, old = cluster.node("ours"), cluster.node("old")
@@ -67,7 +65,6 @@ def test_released_newcomer_gets_listed_and_archived_records(cluster: Cluster, tm
     assert old.counter("protocol_errors") == ours.counter("protocol_errors") == 0
 
 
-@pytest.mark.slow
 def test_archive_serves_a_released_peer_and_survives_going_back(cluster: Cluster, tmp_path: Path) -> None:
     released = python_of(NEWEST)
     ours, old = cluster.node("ours"), cluster.node("old")

@@ -52,7 +52,6 @@ def press(browser: Browser, key: str) -> None:
     browser.devtools("Input.dispatchKeyEvent", keys | {"type": "keyUp"})
 
 
-@pytest.mark.slow
 def test_page_shows_an_artifact_arrive_and_a_peer_die(
     browser: Browser, cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -55,7 +55,6 @@ def printed(program: str, node: Node, folder: Path, *arguments: str) -> list[str
     return subprocess.check_output(command, cwd=folder, env=environment, text=True).splitlines()
 
 
-@pytest.mark.slow
 def test_games_of_three_live_writers_are_collected_despite_kills(cluster: Cluster, tmp_path: Path) -> None:
     trainer = cluster.node("trainer", role="training", collect=True).start()
     folders = [tmp_path / f"games-{number}" for number in (1, 2, 3)]

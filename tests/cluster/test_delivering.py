@@ -135,6 +135,7 @@ def test_folder_appears_whole_and_is_not_published_again(nodes: list[Node]) -> N
     assert not b.client.artifacts(name="ckpt/shards/0.pth")
 
 
+@pytest.mark.essential
 def test_games_are_links_that_sqlite_can_open_and_that_go_with_their_replica(nodes: list[Node]) -> None:
     a, b = nodes
     link, rng = srv(b, "games/synced/a/g.db"), random.Random(1)
@@ -158,6 +159,7 @@ def test_games_are_links_that_sqlite_can_open_and_that_go_with_their_replica(nod
     until(lambda: not link.is_symlink(), "the link to go")
 
 
+@pytest.mark.essential
 def test_command_runs_after_a_delivery_and_a_restart_recognises_what_was_delivered(nodes: list[Node]) -> None:
     a, b = nodes
     there = srv(b, "models/ran.pth")

@@ -5,7 +5,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from cluster import Cluster
 from releases import NEWEST, python_of
 from waiting import until
@@ -19,7 +18,6 @@ def run(*words: object, given: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.run(line, input=given, capture_output=True, text=True, timeout=60, check=False)
 
 
-@pytest.mark.slow
 def test_order_from_a_file_reaches_all_members_also_of_the_last_release(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -208,7 +208,6 @@ def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: P
 HASTY = {"ringgossip.protocol.key_rotation.USE_AFTER": 0.1, "ringgossip.protocol.key_rotation.END_AFTER": 0.1}
 
 
-@pytest.mark.slow
 def test_token_nodes_survive_any_number_of_key_rotations(cluster: Cluster, tmp_path: Path) -> None:
     one = cluster.node("one").start(constants=HASTY)
     token = str(token_of(cluster, one, may="models")["token"])
@@ -228,6 +227,7 @@ def test_token_nodes_survive_any_number_of_key_rotations(cluster: Cluster, tmp_p
     everywhere(nodes, nodes[-1].client.publish("models", model(tmp_path, "new.pth")).artifact)
 
 
+@pytest.mark.essential
 def test_new_token_in_the_file_is_taken_by_the_same_process(cluster: Cluster, tmp_path: Path) -> None:
     one, file = cluster.node("one").start(), tmp_path / "token"
     old = token_of(cluster, one, output=str(file))

@@ -40,6 +40,7 @@ def replica(node: Node, artifact: Artifact) -> Path:
     return Path(path)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("mode", ["wal", "delete"])
 def test_every_replica_of_a_live_database_is_a_committed_state(
     nodes: list[Node], shared_cluster: Cluster, tmp_path: Path, mode: str

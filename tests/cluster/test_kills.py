@@ -8,7 +8,6 @@ import random
 import time
 from pathlib import Path
 
-import pytest
 from cluster import Cluster, Node, everywhere
 from games import read_committed, start_writer, stop
 from remains import Remains, read_index, visible, was_committed
@@ -16,8 +15,6 @@ from remains import Remains, read_index, visible, was_committed
 from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import Artifact
-
-pytestmark = pytest.mark.slow
 
 KILLS = 20
 SIZE = 40 * 2**20

@@ -167,7 +167,6 @@ def _arrives(nodes: dict[str, Node], artifact: Artifact, expected: list[str]) ->
     until(lambda: set(holders(nodes, artifact)) >= set(expected), f"{artifact.text} to be at {expected}")
 
 
-@pytest.mark.slow
 def test_everything_is_exactly_where_the_rules_say_and_explain_agrees(
     nodes: dict[str, Node], tmp_path: Path
 ) -> None:

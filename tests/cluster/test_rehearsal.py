@@ -17,7 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import pytest
 from cluster import Cluster, Node, each, probe_rounds
 from games import add_games, create_games_db
 from releases import NEWEST, VARIABLES
@@ -222,7 +221,6 @@ class Rehearsal:
         assert content(self.homes[store] / f"run/checkpoint-{self.step}/weights.bin") == weights(self.step)
 
 
-@pytest.mark.slow
 def test_no_promised_game_and_no_last_model_is_lost(cluster: Cluster) -> None:
     show = Rehearsal(cluster)
     for fault in show.faults():

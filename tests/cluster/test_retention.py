@@ -86,7 +86,6 @@ def test_impossible_terms_are_refused(pair, tmp_path, terms):
         pair[0].client.publish("models", tmp_path / "m.pth", **terms)
 
 
-@pytest.mark.slow
 def test_released_peer_removes_what_we_expire(cluster, tmp_path):
     author = cluster.node("author", retention=[{"kind": "models", "newest": 1}]).start()
     old, new = cluster.node("old").start(python=python_of(NEWEST)), cluster.node("new").start()

@@ -25,6 +25,7 @@ def npz(node: Node, folder: Path, name: str, size: int) -> Artifact:
     return node.catalog()[f"npz/{node.name}/{name}"]
 
 
+@pytest.mark.essential
 def test_requests_and_their_backoff_survive_sigkill(cluster: Cluster, tmp_path: Path) -> None:
     origin, killed, absent = cluster.start(3, want=["models"], copies=0)
     small, large = npz(origin, tmp_path, "small.npz", MB // 10), npz(origin, tmp_path, "large.npz", 8 * MB)

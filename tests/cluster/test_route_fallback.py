@@ -18,7 +18,7 @@ from sshd import AVAILABLE, Sshd, there
 from waiting import TIMEOUT, until
 
 WHY_NOT = "OpenSSH is not installed" if not AVAILABLE else missing()
-pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
+pytestmark = [pytest.mark.linux, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
 
 PORT, WEB, SOCKS = 7946, 443, 1080
 PROXY = """

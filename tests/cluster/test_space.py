@@ -35,6 +35,7 @@ def replica(node: Node, name: str) -> Path:
     return node.data / "replicas" / "games" / "worker" / name
 
 
+@pytest.mark.essential
 def test_offload_deletes_only_after_copies_were_hashed(cluster: Cluster, tmp_path: Path) -> None:
     worker, *holders = start(cluster, "worker", "one", "two")
     path = make(tmp_path / "selfplay.db", range(200), "", "PRAGMA journal_mode = WAL")
@@ -77,6 +78,7 @@ def test_offload_deletes_only_after_copies_were_hashed(cluster: Cluster, tmp_pat
     assert (holders[0].data / "replicas/models/worker/checkpoint/inner/config.json").read_text() == "{}"
 
 
+@pytest.mark.essential
 def test_gc_keeps_the_last_copy_unless_forced(cluster: Cluster, tmp_path: Path) -> None:
     worker, one, two = start(cluster, "worker", "one", "two")
     for name in ("over.db", "listed.db"):

@@ -4,7 +4,6 @@ import os
 import re
 from pathlib import Path
 
-import pytest
 import yaml
 from cluster import Cluster, Node, each
 from manual import TEXTS
@@ -22,7 +21,6 @@ def listed(node: Node) -> set[str]:
     return {one.name for one in node.catalog().values() if one.complete}
 
 
-@pytest.mark.slow
 def test_successor_continues_and_expires_its_predecessors_checkpoints(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -24,9 +24,7 @@ def held(node):
     return {each.name for each in node.catalog().values() if each.complete}
 
 
-@pytest.mark.parametrize(
-    "versions", [(), pytest.param([NEWEST], marks=pytest.mark.slow)], ids=["alone", "beside a release"]
-)
+@pytest.mark.parametrize("versions", [(), [NEWEST]], ids=["alone", "beside a release"])
 def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, versions):
     pythons = [python_of(version) for version in versions]
     games = tmp_path / "games"

@@ -18,7 +18,6 @@ from waiting import TIMEOUT, until
 from ringgossip.torch import latest
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.slow
 
 PAGES = TEXTS["recipes.md"] + TEXTS["renting.md"]
 PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", PAGES, re.DOTALL)}

@@ -6,7 +6,6 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
-import pytest
 from cluster import Cluster, Node, each, everywhere, probe_rounds
 from games import large_games
 from releases import NEWEST, each_release, python_of
@@ -37,7 +36,6 @@ def bodies(database: Path) -> list[bytes]:
         return [body for (body,) in games.execute("SELECT body FROM games")]
 
 
-@pytest.mark.slow
 def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -89,7 +87,6 @@ def refusals(node: Node) -> list[str]:
     return [found["text"] for found in node.client.status()["problems"] if found["code"] == "peer_too_old"]
 
 
-@pytest.mark.slow
 def test_0_5_peer_beside_a_0_6_member_is_refused_and_joins_once_upgraded(cluster: Cluster) -> None:
     between = cluster.node("between").start(python=python_of("0.6.0"))
     old = cluster.node("old").start(python=python_of("0.5.0"))
@@ -117,7 +114,6 @@ def test_0_5_peer_beside_a_0_6_member_is_refused_and_joins_once_upgraded(cluster
     assert [node.counter("protocol_errors") for node in (old, between, new)] == [0, 0, 0]
 
 
-@pytest.mark.slow
 def test_0_5_seed_is_refused_and_its_data_stays_until_it_is_upgraded(cluster: Cluster) -> None:
     old, new = cluster.node("old"), cluster.node("new")
     cluster.meet(*(node.start(python=python_of("0.5.0")) for node in (old, new)))
@@ -140,7 +136,6 @@ def test_0_5_seed_is_refused_and_its_data_stays_until_it_is_upgraded(cluster: Cl
 
 
 @each_release
-@pytest.mark.slow
 def test_cluster_upgrades_by_stopping_and_starting_all_its_peers(
     cluster: Cluster, tmp_path: Path, version: str
 ) -> None:

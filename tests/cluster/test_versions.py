@@ -198,6 +198,7 @@ def test_a_higher_generation_takes_the_name_over_at_once(
     assert after.artifact.sequence > before.artifact.sequence
 
 
+@pytest.mark.essential
 def test_sequence_never_goes_back_after_a_kill(cluster: Cluster, tmp_path: Path) -> None:
     """A record is persisted before it is announced, so sequences never go back."""
     origin, *others = cluster.start(3)

@@ -58,6 +58,7 @@ def test_skipped_game_is_collected_after_the_limit_is_raised(tmp_path: Path) -> 
     assert len(ids(tmp_path / "collected")) == 3
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_when_games_are_larger_than_estimated(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("ringgossip.collecting.source.BATCH_BYTES", 100_000)
     grow = "UPDATE game_moves SET move_json = '\"' || hex(randomblob(8000)) || '\"'"
@@ -137,6 +138,7 @@ FILES = ("hex8_2p.db", "hex8_2p.db-wal", "hex8_2p.db-shm", ".games.progress", ".
 DELETED = [*(each for size in (1, 2) for each in combinations(FILES, size)), ("",)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("running", [True, False], ids=["running", "after a crash"])
 @pytest.mark.parametrize("deleted", DELETED, ids=" ".join)
 def test_rebuild_is_complete_and_since_skips_nothing(tmp_path: Path, deleted, running: bool) -> None:

@@ -13,6 +13,8 @@ from stores import manifest_of
 from ringgossip.collecting import ledger
 from ringgossip.collecting.source import connect
 
+pytestmark = pytest.mark.slow
+
 ALICE = Origin()
 INDEXED = "game_moves(game_id {} REFERENCES games, move_number, move_json, PRIMARY KEY(game_id, move_number))"
 SCHEMAS = {

@@ -393,6 +393,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(
     schemas=st.lists(st.integers(1, NEWEST), min_size=NODES, max_size=NODES),
     happens=st.integers(1, 25).flatmap(lambda size: st.lists(steps, min_size=size, max_size=size)),

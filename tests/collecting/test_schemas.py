@@ -87,6 +87,7 @@ def test_the_id_can_be_read_under_the_name_of_every_source(tmp_path: Path) -> No
     ]
 
 
+@pytest.mark.slow
 def test_conflicting_keys_of_child_tables_reject_no_row(tmp_path: Path) -> None:
     columns = "game_id TEXT, move_number INTEGER, move_json TEXT"
     paths = [

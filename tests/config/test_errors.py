@@ -243,6 +243,7 @@ def test_yaml_does_not_guess_dates_octals_or_base_sixty(
         assert load_config(tmp_path / "node.yaml", {}).node == meaning
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200) | st.binary(max_size=200).map(lambda raw: raw.decode("latin-1")))
 @example("? {a: b}\n: c")
 @example("<<: {node: a}")

@@ -49,6 +49,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 def test_new_key_is_checked_reloaded_and_delivered_to_the_core(nodes, tmp_path: Path) -> None:
     package = tmp_path / "ringgossip"
     shutil.copytree(Path(ringgossip.__file__).parent, package, symlinks=True)

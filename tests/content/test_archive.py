@@ -72,6 +72,7 @@ def any_record(rng: random.Random, author: Any, sequence: int) -> Record:
     )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_archiving_and_restarts_change_no_answer(alice: Any, seed: int) -> None:
     rng, disk, authors = random.Random(seed), Disk(DiskTimes()), [alice, replace(alice, name="bob")]

@@ -105,6 +105,7 @@ def history(author: Callable[..., Any]) -> tuple[list[Any], list[ArtifactKey]]:
     return items, keys
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**62), st.sampled_from([3, 6, 200_000]))
 @settings(max_examples=80, deadline=None)
 def test_catalogs_converge_in_any_delivery_order(
@@ -126,6 +127,7 @@ def test_catalogs_converge_in_any_delivery_order(
     assert other.door.waiting() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [4, 200_000])
 def test_catalogs_converge_by_exchanging_their_contents(
     history: tuple[list[Any], list[ArtifactKey]], limit: int

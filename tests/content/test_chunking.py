@@ -46,6 +46,7 @@ def test_a_chunk_size_that_is_no_power_of_two_in_range_is_refused(chunk_size: in
         check_chunk_size(chunk_size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 4095, 4096, 4097, 2**20, 2**20 + 1, 3 * 2**20 + 5000])
 def test_a_stream_hashes_to_the_hashes_of_its_chunks(size: int) -> None:
     data = bytes(i * 31 % 251 for i in range(size))

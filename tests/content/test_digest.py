@@ -41,6 +41,7 @@ def histories(draw: st.DrawFn) -> list[tuple[bool, bytes, bytes]]:
     ]
 
 
+@pytest.mark.slow
 @given(histories())
 @settings(max_examples=60, deadline=None)
 def test_after_any_history_the_root_is_that_of_the_set(history: list[tuple[bool, bytes, bytes]]) -> None:
@@ -121,6 +122,7 @@ def test_keys_and_values_must_be_hashes() -> None:
             Digest().insert(key, value)
 
 
+@pytest.mark.slow
 def test_a_key_takes_little_memory() -> None:
     rng = random.Random(1)
     worst = 0.0

@@ -82,6 +82,7 @@ def assert_exact(talk: Talk, here: dict[bytes, bytes], there: dict[bytes, bytes]
 SIZES = st.sampled_from([0, 1, 8, 16, 17, 33, 200, 1500])
 
 
+@pytest.mark.slow
 @given(SIZES, SIZES, SIZES, st.integers(0, 40), st.integers(0, 255), st.integers(0, 2**30))
 @settings(max_examples=60, deadline=None)
 def test_a_walk_finds_exactly_the_differences(
@@ -103,6 +104,7 @@ def test_differences_are_found_among_keys_with_a_long_common_prefix() -> None:
     assert_exact(Talk(make_digest(here), make_digest(there)), here, there)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("differences", [1, 10, 100, 1000])
 def test_a_walk_stays_within_four_times_the_bound_and_six_round_trips(differences: int) -> None:
     rng = random.Random(differences)
@@ -121,6 +123,7 @@ def test_a_walk_stays_within_four_times_the_bound_and_six_round_trips(difference
     assert talk.messages <= 12
 
 
+@pytest.mark.slow
 def test_a_newcomer_catches_up_in_bounded_walks() -> None:
     rng = random.Random(5)
     everything = random_entries(40_000, rng)
@@ -136,6 +139,7 @@ def test_a_newcomer_catches_up_in_bounded_walks() -> None:
     assert walks == 3
 
 
+@pytest.mark.slow
 def test_sets_with_nothing_in_common_are_walked_in_bounded_steps() -> None:
     rng = random.Random(6)
     here, there = make_digest(random_entries(40_000, rng)), make_digest(random_entries(40_000, rng))

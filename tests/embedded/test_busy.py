@@ -71,6 +71,7 @@ def other(node: Path, enrolled: Path, tmp_path: Path) -> Iterator[PeerProcess]:
     peer.kill()
 
 
+@pytest.mark.essential
 def test_what_a_killed_program_has_published_still_reaches_others(
     node: Path, other: PeerProcess, tmp_path: Path, program: Callable[..., Any]
 ) -> None:
@@ -137,4 +138,7 @@ def test_programs_killed_at_any_instant_leave_no_process(
     until(lambda: not lock_holder(str(tmp_path / "data")))
 
 
-pytestmark = pytest.mark.skipif(not Path("/proc/self").exists(), reason="looks for processes in /proc")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not Path("/proc/self").exists(), reason="looks for processes in /proc"),
+]

@@ -55,6 +55,7 @@ print(opened.__enter__().health_check().healthy)
 PROGRAMS = {"script": SCRIPT, "notebook": NOTEBOOK, "pre-fork": FORKS, "module": MODULE}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", PROGRAMS.values(), ids=PROGRAMS)
 @pytest.mark.parametrize("as_file", [True, False], ids=["a file", "python -c"])
 def test_a_program_has_its_peer(
@@ -74,6 +75,7 @@ def _healthy(node: Path) -> bool:
         return bool(peer.health_check().healthy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_pools_of_workers_share_a_peer(method: str, node: Path) -> None:
     with multiprocessing.get_context(method).Pool(2) as pool:
@@ -105,6 +107,7 @@ def test_script_folder_is_last_on_the_module_path(monkeypatch: pytest.MonkeyPatc
     assert module_path() == ["/lib/somewhere", str(script)]
 
 
+@pytest.mark.slow
 def test_data_loader_workers_can_use_the_peer(node: Path) -> None:
     data = pytest.importorskip("torch.utils.data")
 

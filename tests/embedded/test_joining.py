@@ -20,6 +20,8 @@ from ringgossip.facade import SyncFacade
 from ringgossip.identity.authority import DAY, EARLIER
 from ringgossip.identity.tokens import make_token, read_token
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def seed(tmp_path: Path) -> Iterator[PeerProcess]:

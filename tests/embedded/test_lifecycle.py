@@ -15,6 +15,8 @@ from ringgossip.api.connection import lock_holder
 from ringgossip.embedded import attachment
 from ringgossip.errors import ConfigError, OperationFailed, PeerGone, StoreError
 
+pytestmark = pytest.mark.slow
+
 HOST = """
 import sys, ringgossip
 with ringgossip.run_in_thread(sys.argv[1]) as peer:

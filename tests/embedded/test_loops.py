@@ -17,6 +17,8 @@ from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, TimedO
 from ringgossip.events import ArtifactAnnounced
 from ringgossip.results import Artifact, Health, Member, Receipt
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 
 in_both_loops = pytest.mark.parametrize(
@@ -24,6 +26,7 @@ in_both_loops = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.essential
 @in_both_loops
 def test_methods_return_the_same_types_as_a_peer(run: Run, node: Path, tmp_path: Path) -> None:
     (tmp_path / "a.pth").write_bytes(b"weights")

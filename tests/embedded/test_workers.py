@@ -19,6 +19,8 @@ from ringgossip.errors import PeerGone, StoreError
 from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
 
+pytestmark = pytest.mark.slow
+
 WORKER = """
 import sys, ringgossip
 input()

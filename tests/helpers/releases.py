@@ -17,11 +17,7 @@ VARIABLES = {
 }
 NEWEST = list(VARIABLES)[-1]  # Only its peers share a cluster with ours.
 
-# A released peer can be neither forked nor told to wait less, so only the newest release is not `slow`.
-each_release = pytest.mark.parametrize(
-    "version",
-    [pytest.param(version, marks=[] if version == NEWEST else [pytest.mark.slow]) for version in VARIABLES],
-)
+each_release = pytest.mark.parametrize("version", list(VARIABLES))
 
 
 def python_of(version: str) -> str:

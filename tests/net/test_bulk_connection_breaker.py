@@ -17,7 +17,7 @@ from ringgossip.net.links import Links
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.slow, pytest.mark.trio]
 
 
 def failed(peer: Peer) -> int:

@@ -63,6 +63,7 @@ async def test_proxy_is_not_tried_for_a_bypassed_address() -> None:
     assert [route.name for route in ways.order(Dial(Address("100.64.0.1", 7946), None), 0.0)] == ["direct"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["100.64.0.7", "fd7a:115c:a1e0::7", "bob.tail1234.ts.net"])
 async def test_a_link_and_its_second_connection_go_through_the_proxy(nodes, host: str) -> None:
     with SocksProxy({host: "127.0.0.1"}) as proxy:
@@ -139,6 +140,7 @@ async def test_unusable_proxy_is_reported_once_and_the_next_route_is_used(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_peers_link_through_a_proxy_and_return_to_the_direct_route(
     tmp_path: Path, nodes, monkeypatch
 ) -> None:

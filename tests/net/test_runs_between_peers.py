@@ -23,6 +23,7 @@ CHUNK, CHUNKS, DAMAGED = 65536, 129, {5, 40, 75, 110}
 DATA = Random(0).randbytes((CHUNKS - 1) * CHUNK + 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["whole", "segments", "tls", "relay"])
 async def test_only_the_damaged_chunks_of_runs_are_refused(
     nodes, tmp_path: Path, monkeypatch, publishes_at_once, route

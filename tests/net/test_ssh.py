@@ -76,6 +76,7 @@ async def test_ssh_is_the_last_resort_and_needs_a_configured_login() -> None:
         assert ranks.order(dial, 61.0) and not ranks.resting(dial, 61.0)
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_a_login_that_fails_is_one_line_and_leaves_nothing(sshd: Sshd, tmp_path: Path) -> None:
     dial = Dial(NOWHERE, BOB, last_resort=True)
@@ -124,6 +125,7 @@ async def test_missing_ssh_binary_marks_the_route_down(monkeypatch: pytest.Monke
             await route_of(SshHost(node="bob"), nursery).open(Dial(NOWHERE, BOB, last_resort=True))
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_peers_transfer_over_ssh_when_no_other_route_works(sshd: Sshd, nodes, tmp_path: Path) -> None:
     def config(name: str, **more: object) -> PeerConfig:

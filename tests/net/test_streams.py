@@ -218,6 +218,7 @@ async def test_bbr_is_chosen_only_for_links_that_are_not_local(monkeypatch, sett
         assert congestion_control(sock) == ("bbr" if setting == "bbr" and not local else "reno")
 
 
+@pytest.mark.slow
 async def test_the_largest_chunks_on_a_local_link_do_not_wait_for_late_acknowledgements(nodes, monkeypatch):
     monkeypatch.setattr(links_module, "_WATCH_INTERVAL", 1e6)
     monkeypatch.setattr(RoundTripTime, "begin_probe", lambda *_: False)

@@ -17,7 +17,7 @@ from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import MODELS, TRAINER, Start, everything, on, save, tree
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SLOW = {"send_bytes_per_second": 100_000}
 MIRROR = {"share": [MODELS | {"mirror": True}], "deliver": [MODELS]}
 

@@ -21,7 +21,7 @@ from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import Start, everything, on, save
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 async def add_bucket(start: Start, machine: Machine, prune: bool = False) -> Path:
@@ -86,6 +86,7 @@ async def test_restart_without_the_bucket_is_reported(start: Start, a) -> None:
     assert "bucket_dropped" not in problems(a)
 
 
+@pytest.mark.essential
 @on(a=MIRROR)
 async def test_rotated_checkpoint_is_rolled_back_from_the_bucket(start: Start, a) -> None:
     await add_bucket(start, a)

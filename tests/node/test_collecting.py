@@ -19,7 +19,7 @@ from ringgossip.node.peer import Peer
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.store import Store
 
-pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
+pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
 GAMES = 2000  # enough that one more game changes less than half of the chunks
 

@@ -16,7 +16,7 @@ from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 
-pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
+pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
 # The real process, except that it dies while it reads one source, as if it were out of memory.
 KILLED = """

@@ -15,6 +15,8 @@ from ringgossip.service.host import open_peer
 pytestmark = pytest.mark.trio
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 async def test_drain_copies_the_last_games_files_and_sidecars(config, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
     folder = tmp_path / "shared"

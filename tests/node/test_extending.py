@@ -75,6 +75,7 @@ def get(client: http.client.HTTPSConnection) -> int:
         return response.status
 
 
+@pytest.mark.slow
 async def test_token_is_reported_ends_and_comes_back_when_extended(
     config, authority, token, machine, set_date_ahead, tmp_path
 ) -> None:

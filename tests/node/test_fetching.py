@@ -19,9 +19,13 @@ from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import fetching
 
-pytestmark = pytest.mark.skipif(
-    not (AVAILABLE and shutil.which("rsync")), reason="needs OpenSSH, rsync, and a user with a login shell"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        not (AVAILABLE and shutil.which("rsync")),
+        reason="needs OpenSSH, rsync, and a user with a login shell",
+    ),
+]
 
 
 @pytest.fixture

@@ -99,6 +99,7 @@ def test_matching_folders_are_found_and_invalid_ones_reported(tmp_path: Path) ->
         ShareFolder(kind="games", folder=tmp_path, folders=True)
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_each_version_arrives_and_a_restart_publishes_nothing_again(
     nodes, tmp_path, monkeypatch

@@ -16,7 +16,7 @@ from ringgossip.node.sharing import same_games, watcher
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.same_games import Verdict
 
-pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
+pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
 
 @pytest.fixture(params=["a.jsonl", "a.db"])

@@ -14,7 +14,7 @@ from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import MODELS, SPOT, Start, on
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 FILES = MODEL, OPTIMIZER = ("last/model", "last/optimizer")
 PLAYER = {"deliver": [MODELS]}
 STUCK = 5000  # A file that is saved with this size is never downloaded.

@@ -13,7 +13,7 @@ from ringgossip.protocol.sharing import pacing
 from ringgossip.service.host import open_peer
 from ringgossip.storage import layout
 
-pytestmark = [pytest.mark.trio, pytest.mark.linux]
+pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.linux]
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from tests.search import virtual_time
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import MODELS, Start, on, save
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SHARDS = ("__0_0.distcp", "__1_0.distcp")
 METADATA = pickle.dumps([{"relative_path": shard, "offset": 0, "length": 50} for shard in SHARDS])
 

@@ -17,7 +17,7 @@ from tests.search.history import History
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 REST = 18  # seconds in which a file settles and arrives, and a deletion takes effect or is reported
 
 
@@ -81,6 +81,7 @@ def on_peers(kind: str = "models", **keys: Any) -> Callable[..., Callable[[Path]
     return decorate
 
 
+@pytest.mark.essential
 @on_peers()
 async def test_rotation_keeps_the_best_checkpoint_and_a_file_that_returns(run: Run) -> None:
     await run.save("step-1", "step-2")
@@ -102,6 +103,7 @@ async def test_run_that_begins_again_ends_nothing_until_the_user_does(run: Run) 
     assert not run.problem() and not list(run.b.disk.rglob("step-[89]"))
 
 
+@pytest.mark.essential
 @on_peers()
 async def test_name_stays_until_its_successor_is_safe(run: Run) -> None:
     await run.save("step-1")

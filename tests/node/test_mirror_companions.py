@@ -14,7 +14,7 @@ from tests.search import virtual_time
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import MODELS, Start, everything, on
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SLOW = {"send_bytes_per_second": 100_000}
 LARGE = 3_000_000  # It takes at least 20 seconds, because only its first chunk goes at once.
 SHARDS = ("best/model-00001-of-00002.bin", "best/model-00002-of-00002.bin")

@@ -9,7 +9,7 @@ from tests.node.test_mirror_companions import INDEX, SHARDS, save_with_checksum,
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import MODELS, Start, everything, on, save
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 MIRROR = {"share": [MODELS | {"mirror": True}]}
 
 

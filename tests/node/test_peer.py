@@ -113,6 +113,7 @@ async def test_status_names_a_member_that_reached_a_limit(config, tmp_path, monk
         assert "reached its limit of" in text and "copies that it says it holds" in text
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("publishes_at_once")
 async def test_a_database_that_is_locked_is_published_when_its_writer_has_committed(config, tmp_path) -> None:
     source = tmp_path / "games.db"
@@ -137,6 +138,7 @@ async def test_a_database_that_is_locked_is_published_when_its_writer_has_commit
             assert receipt.artifact.metadata["games_total"] == 1
 
 
+@pytest.mark.slow
 async def test_a_live_database_arrives_as_a_whole_snapshot(config, tmp_path) -> None:
     async with two_peers(config) as (alice, bob):
         source = tmp_path / "games.db"
@@ -277,6 +279,7 @@ async def test_after_a_restart_nothing_is_fetched_again(config, tmp_path) -> Non
             assert bob.status()["counters"]["chunk_bytes_received"] == 0
 
 
+@pytest.mark.slow
 async def test_late_joiner_downloads_everything(config, tmp_path) -> None:
     async with two_peers(config) as (alice, _):
         for number in range(30):
@@ -328,6 +331,7 @@ async def test_closed_peer_raises_peer_gone(config, tmp_path) -> None:
         assert not alice.health_check().healthy
 
 
+@pytest.mark.slow
 async def test_member_with_an_expired_certificate_leaves_and_its_files_stay(
     config, tmp_path, monkeypatch, set_date_ahead
 ):
@@ -414,6 +418,7 @@ def state(peer: Peer, name: str) -> str:
     return next((member.state for member in peer.members() if member.name == name), "unknown")
 
 
+@pytest.mark.slow
 async def test_a_receipt_counts_holders_with_which_no_link_is_possible(config, tmp_path, monkeypatch):
     listen = Links.listen
 
@@ -434,6 +439,7 @@ async def test_a_receipt_counts_holders_with_which_no_link_is_possible(config, t
         assert {link.peer for link in bob._engine.links.all()} == {alice._engine.core.me}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("publishes_at_once")
 async def test_full_snapshot_is_kept_only_in_a_storage_group(config, tmp_path, monkeypatch) -> None:
     """Members of a storage group open our snapshot file directly; elsewhere a delta is enough."""

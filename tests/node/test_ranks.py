@@ -13,7 +13,7 @@ from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import MODELS, Start, on, tree
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 def write(machine: Machine, name: str, content: bytes = b"") -> None:

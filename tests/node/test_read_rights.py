@@ -26,7 +26,7 @@ from ringgossip.protocol.core import LINK, Send
 from ringgossip.service.host import open_peer
 from ringgossip.wire.messages import GetChunks, GetPages, Have, Interest, NoChunks, Page
 
-pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
+pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
 ANY = Address("127.0.0.1", 0)
 MB = 2**20

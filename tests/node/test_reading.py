@@ -17,7 +17,7 @@ from ringgossip.storage.files.openers import has_writer
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search.quiet import until_quiet
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 def delivered(run: Run, name: str) -> Path:

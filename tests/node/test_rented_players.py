@@ -10,7 +10,7 @@ from tests.search.quiet import until_quiet
 from tests.search.test_delivering import Start, on, save
 from tests.search.test_replacing import MIRROR, PLAYER, last, train
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 def test_wait_for_all_leaves_out_what_the_node_may_not_read(tmp_path, monkeypatch):

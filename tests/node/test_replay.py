@@ -20,6 +20,8 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.simulation.faults.builtin import BadWeather
 from ringgossip.simulation.world import World
 
+pytestmark = pytest.mark.slow
+
 SEEN = {
     *("start", "wake", "leave", "receive", "link_opened", "link_broken", "publish", "record_persisted"),
     *("records_verified", "reserved", "partial_ready", "body_arrives", "chunk_stored", "chunk_sent"),

@@ -8,7 +8,7 @@ from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import read
 from tests.search.quiet import until_quiet
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 ROWS = [
     ("step0-xk.pt", "step1-qz.pt", "step2-wy.pt", "step3-mv.pt"),
     ("loss=0.5-e0.pt", "loss=0.4-e1.pt", "loss=nan-e2.pt", "loss=0.3-e3.pt"),

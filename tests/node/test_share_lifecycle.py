@@ -78,6 +78,7 @@ def listed(peer: Peer) -> list[str]:
     return sorted(artifact.name for artifact in peer.artifacts("models"))
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_leftover_is_reported_and_a_later_change_counts(
     start: Start, shared: Path, tmp_path: Path
@@ -98,6 +99,7 @@ async def test_leftover_is_reported_and_a_later_change_counts(
             assert bob.status()["warnings"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_old_name_is_withdrawn_once_another_node_holds_the_new_one(start: Start, shared: Path) -> None:
     for name in ("tmp.pth", "deleted.pth"):
@@ -226,6 +228,7 @@ async def test_scan_does_not_revive_unchanged_expired_content(start: Start, shar
         assert await content(alice, "old.pth") == b"changed"
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 @pytest.mark.parametrize("share", [{}, {"as_": "best.pth"}])
 async def test_restart_does_not_undo_a_rollback(
@@ -254,6 +257,7 @@ async def test_restart_does_not_undo_a_rollback(
             assert await content(bob, "best.pth", newer_than=3) == b"better"
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_pin_restores_a_shared_file_in_a_new_data_folder(
     start: Start, shared: Path, tmp_path: Path

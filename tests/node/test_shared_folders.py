@@ -403,6 +403,7 @@ def _refuse(reason: str) -> None:
     raise StoreError(reason)
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_cancelled_publication_leaves_no_snapshot(configs, tmp_path, monkeypatch) -> None:
     # A snapshot is as large as its database: a few leaked 50 GB snapshots fill the disk.
@@ -432,6 +433,7 @@ async def test_cancelled_publication_leaves_no_snapshot(configs, tmp_path, monke
         assert receipt.artifact.complete and len(list(snapshots.iterdir())) == 1
 
 
+@pytest.mark.slow
 def test_a_program_without_trio_has_a_peer_in_a_thread(configs, tmp_path) -> None:
     path = tmp_path / "model.pth"
     path.write_bytes(os.urandom(100_000))
@@ -447,6 +449,7 @@ def test_a_program_without_trio_has_a_peer_in_a_thread(configs, tmp_path) -> Non
         assert alice.status()["healthy"]
 
 
+@pytest.mark.slow
 def test_startup_error_propagates_from_the_thread(configs, tmp_path) -> None:
     config = PeerConfig(cluster="ringrift", node="alice", data=tmp_path, credentials=tmp_path / "none")
     with pytest.raises(CredentialsError), run_in_thread(config):

@@ -5,7 +5,7 @@ import pytest
 from tests.node.test_accidents import MIRROR
 from tests.search.test_delivering import Start, on, save
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 async def save_step(trainer, step: int, rank: int = 0) -> None:

@@ -6,7 +6,7 @@ import trio
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search.quiet import until_quiet
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 async def restart_player(run: Run) -> None:
@@ -42,6 +42,7 @@ async def test_rollback_undoes_a_mistaken_deletion(run: Run) -> None:
     assert run.delivered() == {"checkpoint-2", "checkpoint-6"}
 
 
+@pytest.mark.essential
 @on_peers()
 async def test_ended_checkpoint_is_not_delivered_again_when_the_user_ends_its_successor(run: Run) -> None:
     await run.save("step-1")

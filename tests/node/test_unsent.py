@@ -46,6 +46,7 @@ def warning(peer) -> str:
     )
 
 
+@pytest.mark.slow
 def test_player_outlives_its_terminal_and_sends_its_last_games_at_sigterm(alice, games, tmp_path):
     share = [{"kind": "games", "folder": str(games), "match": "*.jsonl"}]
     settings = write_config(tmp_path, "bob", seeds=[alice.address], share=share, min_interval_seconds=3600)
@@ -65,6 +66,7 @@ def test_player_outlives_its_terminal_and_sends_its_last_games_at_sigterm(alice,
             bob.kill()
 
 
+@pytest.mark.slow
 def test_program_that_publishes_and_leaves_has_sent_its_games(alice, games, tmp_path):
     (games / "a.jsonl").write_text(GAME * 1000)
     with ringgossip.run_peer(write_config(tmp_path, "bob", seeds=[alice.address])) as peer:
@@ -100,6 +102,7 @@ async def test_lag_goes_on_from_the_file_to_its_version(config, games, monkeypat
             assert not warning(peer)
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_lagging_rollback_journal_is_named(config, games, monkeypatch, publishes_at_once):
     monkeypatch.setattr("ringgossip.node.unsent._MAX_LAG", 0.0)

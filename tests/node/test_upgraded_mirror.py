@@ -28,7 +28,7 @@ from tests.node.test_mirror_companions import (
 )
 from tests.search.quiet import until_quiet
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 @on_peers()

@@ -70,6 +70,7 @@ async def test_older_copy_comes_with_a_warning_but_never_against_newer_than(peer
                 await bob.wait_for("models", "model.bin", timeout=0.1, **wrong)
 
 
+@pytest.mark.slow
 async def test_wait_settles_for_the_surviving_version_when_the_author_goes(
     peer, publish, monkeypatch
 ) -> None:

@@ -7,7 +7,7 @@ from tests.search.quiet import until_quiet
 from tests.search.test_delivering import Start, on, save
 from tests.search.test_replacing import MIRROR, PLAYER, train
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 @on(a=MIRROR, b=PLAYER)

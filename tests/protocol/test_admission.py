@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from artifacts import CLUSTER, Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
@@ -128,6 +129,7 @@ def test_record_waits_for_certificate_and_requests_it_from_each_sender() -> None
     assert admission.waiting() == 0
 
 
+@pytest.mark.slow
 def test_unknown_signers_cannot_crowd_out_valid_records() -> None:
     admission, catalog = door(ALICE)
     for number in range(5000):

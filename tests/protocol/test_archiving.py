@@ -68,6 +68,7 @@ def test_records_stay_in_memory_while_the_disk_fails() -> None:
     assert len(catalog(world, 1).archive) == 1
 
 
+@pytest.mark.slow
 def test_bucket_scans_read_no_archived_record_and_a_missed_withdrawal_is_stored() -> None:
     world = cluster(bucket=Bucket(url="s3://bucket"))
     bucket = world.nodes[0].shared.bucket
@@ -88,6 +89,7 @@ def test_bucket_scans_read_no_archived_record_and_a_missed_withdrawal_is_stored(
     assert len(catalog(world, 1).archive) == 2 and catalog(world, 1).archive.reads == 1
 
 
+@pytest.mark.slow
 def test_newcomer_gets_a_model_before_the_ended_records() -> None:
     rules = RuleSettings(copies=0, want=("models",))
     # At this rate the ended records take about ten seconds.

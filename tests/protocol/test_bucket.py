@@ -81,6 +81,7 @@ def receipt(world: World, index: int, record: Record) -> tuple[str, ...]:
 # --- uploading ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_one_writer_uploads_for_a_node_without_keys_and_its_receipt_counts_the_bucket() -> None:
     world = started(*(spec(f"w{n}", KEYS, want=()) for n in range(3)), spec("rented", joined=True, want=()))
     record = publish(world, 3, "models", "net.pt", wait=2000.0)
@@ -236,6 +237,7 @@ def test_last_node_without_keys_drains_through_a_writer() -> None:
     assert drain(world, 1, 8.0).below == () and bucket_of(world).has(record)
 
 
+@pytest.mark.slow
 def test_version_is_kept_during_a_long_upload_and_not_uploaded_twice_when_a_writer_joins() -> None:
     world = started(spec("rented"), *(spec(f"w{n}", KEYS) for n in range(6)), first=2)
     bucket_of(world).bytes_per_second = 10_000
@@ -248,6 +250,7 @@ def test_version_is_kept_during_a_long_upload_and_not_uploaded_twice_when_a_writ
     assert [sequence for _, _, sequence in uploads(world)] == [1, 4]
 
 
+@pytest.mark.slow
 def test_kinds_and_write_limit_what_is_uploaded() -> None:
     world = started(spec("a", replace(KEYS, kinds=("models",))), spec("b", replace(KEYS, write=False)))
     publish(world, 1, "games", "games.db")
@@ -271,6 +274,7 @@ def test_writer_that_may_not_receive_a_kind_says_so() -> None:
 # --- fetching -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_keys", [1, 9])
 def test_nine_new_nodes_cost_one_download(with_keys: int) -> None:
     new = [spec(f"n{n}", KEYS if n < with_keys else None, want=("models",) * (n > 0)) for n in range(9)]
@@ -360,6 +364,7 @@ def test_only_a_collector_fetches_a_copy_for_every_clean_up(collects: bool, expe
     assert [held.sequence for held in core(world, 1).query.held_of(record.key)] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [KEYS, None])
 def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_the_newest(
     keys: Bucket | None,
@@ -371,6 +376,7 @@ def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_th
     assert set(core(world, 1).query.held_of(epochs[0].key)) == set(epochs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [KEYS, None])
 def test_collector_gets_the_newest_intact_version_of_a_damaged_epoch(keys: Bucket | None) -> None:
     world = started(spec("worker", KEYS, want=()), collector(keys), first=1)
@@ -386,6 +392,7 @@ def test_collector_gets_the_newest_intact_version_of_a_damaged_epoch(keys: Bucke
     assert second in core(world, 1).query.held_of(first.key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survives", [True, False])
 @pytest.mark.parametrize("size", [1000, 1001, 1002, 1003])  # Hashes decide which of the two records wins.
 def test_equal_sequence_from_a_new_data_folder_hides_no_games(size: int, survives: bool) -> None:
@@ -451,6 +458,7 @@ def test_node_without_read_rights_causes_no_fetch() -> None:
     assert not bucket_of(world).bytes_downloaded
 
 
+@pytest.mark.slow
 def test_cutoff_reaches_the_bucket_although_its_checkpoint_never_did() -> None:
     series = (RetentionRule(kind="models", match="step-*", newest=2, authors="all"),)
     rules = RuleSettings(want=("models",), copies=1, retention=series)
@@ -578,6 +586,7 @@ def completed(world: World) -> list[str]:
     return [event.artifact.removeprefix("models/") for event in told(world, 2, ArtifactCompleted)]
 
 
+@pytest.mark.slow
 def test_awaited_name_is_read_and_fetched_before_the_history() -> None:
     world = new_machine(300)
     bucket, requests = core(world, 2).machines.bucket, world.nodes[2].bucket_jobs.backend.requests
@@ -596,6 +605,7 @@ def test_awaited_name_is_read_and_fetched_before_the_history() -> None:
     assert bucket.has_loaded() and completed(world)[1:4] == [f"second/step-{n}.pt" for n in (299, 298, 297)]
 
 
+@pytest.mark.slow
 def test_name_that_a_pattern_selects_is_fetched_before_the_history() -> None:
     world = new_machine(100, want_filters=(Filter("models", "best.*"),))
     world.run(15.0)
@@ -614,6 +624,7 @@ def test_delivery_waits_until_the_first_read_has_the_name() -> None:
     assert delivery(world.now) == record
 
 
+@pytest.mark.slow
 def test_what_keep_would_evict_is_not_fetched() -> None:
     world = new_machine(100, keep=(Keep(kind="models", newest=2),))
     world.run(120.0)
@@ -676,6 +687,7 @@ def test_folder_markers_and_foreign_keys_are_no_fault() -> None:
 # --- meeting, failing, idling ---------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_nodes_without_seeds_meet_and_then_make_few_requests() -> None:
     world = started(*(spec(f"n{n}", KEYS) for n in range(2)), seeds=())
     assert all(len(core(world, index).query.alive()) == 2 for index in range(2))
@@ -686,6 +698,7 @@ def test_nodes_without_seeds_meet_and_then_make_few_requests() -> None:
     assert all(0 < new - old <= 36 for old, new in zip(before, after, strict=True))
 
 
+@pytest.mark.slow
 def test_outage_is_reported_once_retried_with_backoff_and_caught_up() -> None:
     world = started(spec("a", KEYS), spec("b"))
     bucket_of(world).outage = "its server has an error"
@@ -708,6 +721,7 @@ def test_another_writer_takes_over_from_one_whose_keys_fail() -> None:
     assert uploads(world) == [("b", "net.pt", 1)] and "(bucket)" in receipt(world, 0, record)
 
 
+@pytest.mark.slow
 def test_objects_that_vanish_are_uploaded_again() -> None:
     world = started(spec("a", KEYS), spec("b"))
     record = publish(world, 1, "models", "net.pt")
@@ -790,6 +804,7 @@ def test_one_folder_at_two_paths_is_one_bucket() -> None:
     assert core(world, 0).query.bucket(world.now).writers == ("a", "b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_author", [True, False])
 def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned(is_author: bool) -> None:
     keys, retention = replace(KEYS, prune=True), (RetentionRule(kind="models", newest=1),)
@@ -806,6 +821,7 @@ def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned(is_author: bool
     assert list(filter(bucket.has, records)) == records[-1:]
 
 
+@pytest.mark.slow
 def test_older_best_checkpoint_of_a_mirror_replaces_nothing_in_the_bucket() -> None:
     world = started(spec("a", replace(KEYS, prune=True)), spec("b"))
     bucket, node, series = bucket_of(world), world.nodes[0], mirror_series("models", "1.pt")

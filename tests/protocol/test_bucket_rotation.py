@@ -16,6 +16,7 @@ from tests.protocol.test_bucket import KEYS, MB, bucket_of, spec, started
 FULL, THIN = parts_of({"weights": True, "optimizer": True}), parts_of({"weights": True})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "end"),
     [(("1/weights", "2/weights", "2/optimizer"), Life(folder_length=2)), (("1", "2", "3"), Life(parts=FULL))],
@@ -48,6 +49,7 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
     assert bucket.has(rest) and not bucket.has(old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fast", "slow", "slow_author", "folder", "is_one_save"),
     [
@@ -142,6 +144,7 @@ class SlowLine:
         return all(self.bucket.has(file) and file.key.hash.hex() not in ends for file in files)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "writer"), [("step_{}/rank{}.pt", 0), ("step_{}_rank{}.pt", 1)])
 def test_bucket_that_never_catches_up_always_has_a_whole_recent_step(pattern, writer):
     line = SlowLine(seconds=13, writer=writer)

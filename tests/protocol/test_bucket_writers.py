@@ -35,6 +35,7 @@ def every_file_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploading, "LARGE", 0)
 
 
+@pytest.mark.slow
 def test_one_writer_uploads_a_whole_save_however_long_it_takes(monkeypatch):
     monkeypatch.setattr(uploading, "TAKEOVER", 25.0)
     world = cluster(seconds_per_file=11)
@@ -43,6 +44,7 @@ def test_one_writer_uploads_a_whole_save_however_long_it_takes(monkeypatch):
     assert len({writer for writer, _, _ in uploads(world)}) == 1
 
 
+@pytest.mark.slow
 def test_model_that_is_overwritten_keeps_its_turn():
     world = cluster(seconds_per_file=11)
     for _ in range(5):

@@ -80,6 +80,7 @@ def test_by_node_overrides_the_path_of_a_kind() -> None:
         assert [Slot.of(key, by_node).path for by_node in (None, True, False)] == [default, "n0/a", "a"]
 
 
+@pytest.mark.slow
 def test_flat_games_come_from_the_author_whose_file_has_arrived() -> None:
     rules = replace(USUAL, want=("games",))
     slow = replace(rules, bandwidth=replace(rules.bandwidth, send_bytes_per_second=1e6))
@@ -106,6 +107,7 @@ def test_flat_games_stay_with_their_first_living_author() -> None:
     assert after.origin == "n1" and query.left_out(slot, after.key, 200.0) == ["n0"]
 
 
+@pytest.mark.slow
 def test_version_hidden_by_an_expiry_is_not_delivered_while_its_successor_arrives() -> None:
     expiring = replace(USUAL, retention=(RetentionRule(kind="models", newest=1),))
     slow = replace(USUAL, bandwidth=replace(USUAL.bandwidth, send_bytes_per_second=1e6))

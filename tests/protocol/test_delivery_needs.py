@@ -4,6 +4,7 @@ import math
 from dataclasses import replace
 from functools import partial
 
+import pytest
 from cores import KB, core, world_of
 
 from ringgossip.config.settings import Keep
@@ -134,6 +135,7 @@ def test_replica_stays_until_it_is_delivered():
     assert (list(folder.files), folder.replicas()) == (["a"], [])
 
 
+@pytest.mark.slow
 def test_growing_log_keeps_its_replica_until_it_rests():
     folder = Folder("files", bytes=KB)
     for size in (10 * KB, 20 * KB):
@@ -145,6 +147,7 @@ def test_growing_log_keeps_its_replica_until_it_rests():
     assert folder.replicas() == []
 
 
+@pytest.mark.slow
 def test_log_with_long_pauses_keeps_its_replica_for_twice_as_long():
     folder = Folder("files", bytes=KB)
     for size in (10 * KB, 20 * KB):

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from artifacts import Origin, manifest_of
 
 from ringgossip.content.record import Record
@@ -75,6 +76,7 @@ def busy_turns(turns: int, weights: dict[str, float], seed: int = 1) -> list[str
     return taken
 
 
+@pytest.mark.slow
 def test_selection_probability_is_proportional_to_weight() -> None:
     taken = busy_turns(6000, {"light": 25.0, "heavy": 50.0})
     # Skip every ninth turn: it goes to the oldest entry regardless of weight.
@@ -83,6 +85,7 @@ def test_selection_probability_is_proportional_to_weight() -> None:
         assert abs(part.count("heavy") / len(part) - 2 / 3) < 0.035
 
 
+@pytest.mark.slow
 def test_weight_change_applies_at_the_next_turn() -> None:
     first = 0
     for seed in range(1200):

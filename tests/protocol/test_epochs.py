@@ -60,6 +60,7 @@ def test_offload_refuses_a_file_that_is_not_the_published_version():
         request(world, 0, OffloadRequest(batch(world), bytes(32), copies=1))
 
 
+@pytest.mark.slow
 def test_earlier_epoch_is_copied_up_to_copies_and_to_a_late_collector_only():
     twice = replace(TAKES, copies=2)
     world = cluster(twice, twice, twice, twice, replace(twice, collects=True))
@@ -118,6 +119,7 @@ def test_short_drain_moves_many_epochs_and_counts_them():
     assert not report.below and report.copied >= 10 and len(core(world, 1).query.held()) == 12
 
 
+@pytest.mark.slow
 def test_later_epoch_is_no_pledge_for_an_earlier_one():
     hoarder = replace(TAKES, keep=(Keep(kind="games", seconds=60),))
     world = cluster(TAKES, hoarder, RuleSettings(copies=1, receive=()), TAKES)

@@ -95,6 +95,7 @@ def test_bytes_are_proportional_to_weight() -> None:
     assert uplink.given[A] == pytest.approx(uplink.given[C], rel=0.05)
 
 
+@pytest.mark.slow
 def test_games_do_not_starve_behind_continuous_models() -> None:
     uplink = Uplink(serving(), {A: (MODEL, "critical"), B: (GAMES, "background"), C: (GAMES, "normal")})
     uplink.run(120.0)

@@ -198,6 +198,7 @@ def test_a_request_for_unknown_versions_gets_no_reply() -> None:
     )
 
 
+@pytest.mark.slow
 def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
     world = cluster(True, False)
     publish(world, 30, pause=1.0)

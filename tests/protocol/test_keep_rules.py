@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from cores import KB, core, sync, told, world_of
 
 from ringgossip.config.settings import Keep
@@ -61,6 +62,7 @@ def test_newest_stay_after_a_restart():
     assert held(world) == ["10", "11"]
 
 
+@pytest.mark.slow
 def test_restart_does_not_make_a_copy_young():
     world = cluster(Keep(kind="models", seconds=500))
     publish(world)
@@ -71,6 +73,7 @@ def test_restart_does_not_make_a_copy_young():
     assert held(world) == []
 
 
+@pytest.mark.slow
 def test_records_without_a_time_age_from_when_they_were_first_seen():
     world = cluster(Keep(kind="models", seconds=500))
     publish_without_times(world)

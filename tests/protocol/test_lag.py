@@ -83,6 +83,7 @@ def spread(monkeypatch: pytest.MonkeyPatch, delay: float, service: float) -> tup
     return {name: count / (RECEIVERS * CHUNKS) for name, count in counts.items()}, max(slacks)
 
 
+@pytest.mark.slow
 def test_busy_peers_on_a_local_network_batch_their_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     per_chunk, _ = spread(monkeypatch, LOCAL, service=0.005)
     assert per_chunk["HaveMore"] < 0.8, "2.9 without batching"
@@ -90,6 +91,7 @@ def test_busy_peers_on_a_local_network_batch_their_messages(monkeypatch: pytest.
     assert per_chunk["chunks"] < 1.02, "1.04 without batching"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delay", "service"), [(LOCAL, 0.0), (LONG, 0.005)])
 def test_idle_peers_and_peers_on_long_links_wait_for_no_batch(
     monkeypatch: pytest.MonkeyPatch, delay: float, service: float

@@ -62,6 +62,7 @@ def test_leftover_gives_way_also_if_the_first_exchange_was_with_another_newcomer
     assert {core(world, i).query.latest("models", "best").origin for i in range(3)} == {"trainer"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["withdrawn", "expired", ""])
 @pytest.mark.parametrize("since", ["nothing", "changed", "published", "pinned"])
 def test_unchanged_file_of_a_replaced_author_ends_again(end, since):

@@ -46,6 +46,7 @@ def test_both_sides_count_from_the_first_version_that_is_lacking() -> None:
     assert pair.lags() == [115.0, 115.0]
 
 
+@pytest.mark.slow
 def test_node_that_is_always_a_version_behind_has_little_lag() -> None:
     pair = Pair(want=("games",))
     pair.play(260_000, 30)

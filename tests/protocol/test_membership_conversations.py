@@ -397,6 +397,7 @@ def test_dead_members_are_pinged_at_a_bounded_rate_with_their_state() -> None:
     assert all(read_updates(visit.message.updates)[0][3] == DEAD for _, visit in visits)
 
 
+@pytest.mark.slow
 def test_tombstones_stay_for_a_day() -> None:
     lab = Lab("bob", "carol", settings=QUIET)
     lab.gossip(update_of(lab.metas["carol"], 0, LEFT), update_of(lab.metas["bob"], 0, LEFT), now=10.0)

@@ -66,6 +66,7 @@ def all_say(net: MemberNetwork, who: Node, state: str) -> Callable[[], bool]:
     return check
 
 
+@pytest.mark.slow
 def test_fifty_simultaneous_joins_converge() -> None:
     took = []
     for seed in range(5):
@@ -82,6 +83,7 @@ def test_fifty_simultaneous_joins_send_few_datagrams_then_stop() -> None:
     assert not any(node.machine._broadcaster.has_news for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_fifty_joins_converge_under_loss() -> None:
     net = MemberNetwork(3)
     net.loss = 0.2
@@ -111,6 +113,7 @@ def test_cluster_forms_when_the_seed_starts_last() -> None:
     assert net.run_until(net.agreed, 25.0) <= 25.0
 
 
+@pytest.mark.slow
 def test_idle_traffic_is_low() -> None:
     net = world(50, watched=False)
     net.run(net.now + 5.0)
@@ -121,6 +124,7 @@ def test_idle_traffic_is_low() -> None:
         assert (node.bytes - sent) / 10 <= 400.0
 
 
+@pytest.mark.slow
 def test_a_crash_is_seen_by_all_in_time() -> None:
     took = []
     for seed in range(5):
@@ -148,6 +152,7 @@ def test_leaving_is_seen_under_loss() -> None:
     assert net.run_until(all_say(net, net.nodes[3], "left"), 5.0) <= 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0.0, 30.0])
 def test_restart_is_seen_quickly_before_or_after_declared_death(pause: float) -> None:
     net = world(20)
@@ -191,6 +196,7 @@ def test_restarted_node_announces_itself_to_all_directly() -> None:
     assert victim.datagrams < 150
 
 
+@pytest.mark.slow
 def test_false_death_at_max_incarnation_is_refuted_quickly() -> None:
     net = world(20)
     victim, liar = net.nodes[5], net.nodes[9]
@@ -221,6 +227,7 @@ def test_false_death_at_max_incarnation_is_refuted_quickly() -> None:
     assert victim.stopped is None
 
 
+@pytest.mark.slow
 def test_metadata_change_spreads_quickly() -> None:
     last = []
     for seed in range(5):
@@ -250,6 +257,7 @@ def test_a_partition_of_20_seconds_is_healed_within_10() -> None:
     assert net.agreed()
 
 
+@pytest.mark.slow
 def test_a_long_partition_is_healed_too() -> None:
     net = world(8)
     net.wall_between(set(range(3)), set(range(3, 8)))
@@ -290,6 +298,7 @@ def test_undialable_member_stays_a_member() -> None:
     assert net.agreed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [0.0, 0.02])
 def test_members_behind_nat_that_only_others_reach_are_not_suspected(loss: float) -> None:
     net = MemberNetwork(7)
@@ -385,6 +394,7 @@ fault = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(st.integers(0, 2**32), st.integers(1, 10).flatmap(lambda n: st.lists(fault, min_size=n, max_size=n)))
 def test_views_converge_once_faults_stop(seed: int, faults: list[tuple[str, int]]) -> None:

@@ -53,6 +53,7 @@ def idle_calls(count: int, lifetime: int) -> int:
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lifetime", [DAY, 0], ids=["expired", "lost"])
 def test_idle_work_does_not_grow_with_old_records(lifetime: int) -> None:
     # A single pass over the records on one peer would add more than this.

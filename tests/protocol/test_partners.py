@@ -68,6 +68,7 @@ class Unlucky(Random):
         return 0.999
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("others", "count"), [(1, 1), (10, 1), (40, 3)])
 def test_wait_is_bounded_with_worst_case_randomness(others: int, count: int) -> None:
     weights = {"light": 1.0, **{f"heavy-{index}": 120.0 for index in range(others)}}

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from cores import core, world_of
 
 from ringgossip.config.settings import Budget, RetentionRule
@@ -39,6 +40,7 @@ def codes(world, index: int) -> list[str]:
     return [one.code for one in core(world, index).query.problems(world.nodes[index].clock())]
 
 
+@pytest.mark.slow
 def test_count_that_cannot_expire_for_lack_of_copies_is_reported() -> None:
     giver = replace(TAKER, retention=(RetentionRule(kind="models", match="*.pth", newest=1),))
     slow = replace(TAKER, bandwidth=replace(TAKER.bandwidth, receive_bytes_per_second=1000.0))

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from cores import KB, ask, core, rows, sync, told, world_of
 
 import ringgossip
@@ -142,6 +143,7 @@ def test_by_default_only_token_nodes_are_limited_to_half_the_disk() -> None:
     assert held(world) == ["enrolled/a 600", "two/a 500"]
 
 
+@pytest.mark.slow
 def test_downloads_that_are_never_completed_cannot_fill_the_disk() -> None:
     world = cluster(bytes_per_origin=5000 * KB)
     serving, partials = core(world, ONE).machines.serving, world.nodes[HUB].disk.partials

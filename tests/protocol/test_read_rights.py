@@ -159,6 +159,7 @@ def test_requests_to_a_node_that_may_not_read_carry_no_hashes() -> None:
     assert requests[RENTED] and not any(request.bases for request in requests[RENTED])
 
 
+@pytest.mark.slow
 def test_bucket_restores_what_a_restricted_node_published() -> None:
     rules = replace(ALL, bucket=Bucket(url="s3://bucket"))
     specs = [PeerSpec("owner", rules=replace(rules, want=())), PeerSpec("hub", rules=rules)]

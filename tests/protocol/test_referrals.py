@@ -85,6 +85,7 @@ def test_small_requests_are_not_referred() -> None:
     assert [ask(machine, who, content.root, 0.0)[0] for who in PEERS] == [1] * len(PEERS)
 
 
+@pytest.mark.slow
 def test_origin_uploads_about_two_copies_of_a_small_file() -> None:
     for size in (1_000_000, 8_000_000):
         world = World([PeerSpec(f"peer-{i}", up=50e6, down=100e6) for i in range(16)], seed=1)
@@ -115,6 +116,7 @@ def spread(specs, size):
     return world, world.settle(300.0)
 
 
+@pytest.mark.slow
 def test_fast_origin_uploads_two_copies_and_peers_contact_few_others(monkeypatch):
     told, receive = [], Serving.receive
     monkeypatch.setattr(Serving, "receive", lambda *given: told.append(given[1]) or receive(*given))
@@ -148,6 +150,7 @@ def test_downloader_returns_to_holder_after_no_or_repeatedly_slow_progress(came,
     assert referral.in_vain == goes_back
 
 
+@pytest.mark.slow
 def test_slow_recipients_do_not_stall_distribution():
     specs = [PeerSpec(f"peer-{i}", up=200e3 if i else 100e6) for i in range(6)]
     assert spread(specs, 60_000_000)[1] < 30.0  # 180 s if only the slow peers served it
@@ -158,6 +161,7 @@ def test_peer_that_reaches_only_the_origin_downloads_from_it():
     assert spread(specs, 40_000_000)[1] < 4.0
 
 
+@pytest.mark.slow
 def test_origin_uploads_two_copies_of_a_large_file():
     world, seconds = spread([PeerSpec(f"peer-{i}", up=20e6) for i in range(30)], 60_000_000)
     assert seconds is not None

@@ -203,6 +203,7 @@ def test_holder_replicates_artifacts_of_a_dead_origin() -> None:
     assert len(alive) == 2
 
 
+@pytest.mark.slow
 def test_undialable_holders_get_copies_via_a_reachable_peer() -> None:
     specs = [replace(spec, accepts=spec.name == "n0") for spec in quiet(6, copies=2)]
     world = World(specs, seed=1)
@@ -219,6 +220,7 @@ def test_undialable_holders_get_copies_via_a_reachable_peer() -> None:
     assert not world.problems()
 
 
+@pytest.mark.slow
 def test_no_extra_holders_are_asked_while_chosen_ones_download() -> None:
     world = world_of(*quiet(6, copies=2), carrier="pieces")
     world.limit(0, up=20.0 * KB, down=None)

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from artifacts import Origin, manifest_of
 from hypothesis import given
 from hypothesis import strategies as st
@@ -154,6 +155,7 @@ def test_list_replies_are_rate_limited() -> None:
     assert len(alice.replica_map.receive(HoldingsWanted(), bob, ON, 6.1)[0]) == 1
 
 
+@pytest.mark.slow
 def test_long_list_is_split_and_empty_list_is_one_message() -> None:
     many = [ORIGIN.record(manifest_of(1), f"{number}") for number in range(2100)]
     bob = PeerId(b"b" * 16)

@@ -22,6 +22,8 @@ from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Batch, Holding, HoldingsList, News
 
+pytestmark = pytest.mark.slow
+
 TRAINER, AUTHOR = 0, 1
 PLAYERS = range(1, 8)
 KEY = ArtifactKey("games", "p1", "games.db")

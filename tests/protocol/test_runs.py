@@ -163,6 +163,7 @@ def test_run_beyond_the_end_counts_as_a_bad_chunk() -> None:
     puller.check()
 
 
+@pytest.mark.slow
 def test_simulated_swarm_completes_although_one_peer_damages_its_runs() -> None:
     world = world_of(
         *(PeerSpec(f"n{index}", rules=RuleSettings(want=("games",)), up=200e6) for index in range(3))

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from artifacts import Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
@@ -299,6 +300,7 @@ def test_a_bitmap_too_large_for_one_message_comes_in_parts() -> None:
     ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 64), min_size=1, max_size=8), st.floats(1e4, 1e7))
 def test_the_send_limit_holds_and_everything_is_sent_in_the_end(counts: list[int], rate: float) -> None:
     machine = serving(RECORD, rate=rate)

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from cores import KB, core, holders, sync, told, world_of
 from facts import says
 
@@ -137,6 +138,7 @@ def claim(world: World, index: int, group: str = "a") -> None:
     world.run(3.0)
 
 
+@pytest.mark.slow
 def test_misconfigured_group_falls_back_to_downloading() -> None:
     """The node wrongly claims to share a disk with an origin and with another downloader."""
     world = cluster("a-a--")
@@ -158,6 +160,7 @@ def test_misconfigured_group_falls_back_to_downloading() -> None:
     assert "n1" in holders(world, "models", "n0", "0.pth", sequence=2)
 
 
+@pytest.mark.slow
 def test_stalled_group_downloader_is_bypassed() -> None:
     """A member joins the group and is chosen to download for it, but never does."""
     world = cluster("-a-")

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from cores import core, holders, quiet, sync, wanting_of, world_of
 
 from ringgossip.content.record import ArtifactKey
@@ -26,6 +27,7 @@ def publish(world: World, name: str, kind: str = "games", **metadata: object) ->
     return holders(world, kind, origin, name) - {origin}
 
 
+@pytest.mark.slow
 def test_node_gets_what_its_filters_match_and_counts_as_a_copy() -> None:
     world = world_of(
         wanting("author"),
@@ -75,6 +77,7 @@ def test_one_node_of_a_storage_group_pulls_what_several_want() -> None:
     assert sorted(bool(wanting_of(core(world, 0), key, name)) for name in "xy") == [False, True]
 
 
+@pytest.mark.slow
 def test_data_larger_than_any_disk_gets_its_copies_and_keeps_them_after_a_loss() -> None:
     size, count, capacity = 1000 * KB, 48, 36_000 * KB
     assert size * count > capacity

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from cores import KB, core, drain, holders, rows, sync, told, world_of
 
 from ringgossip.content.record import ArtifactKey
@@ -46,6 +47,7 @@ def died_in_transfer(
     return world
 
 
+@pytest.mark.slow
 def test_late_node_gets_the_surviving_version_and_the_newer_one_takes_over_later() -> None:
     world = died_in_transfer()
     world.restart(LATE)
@@ -86,6 +88,7 @@ def test_fallback_stops_at_a_withdrawal() -> None:
     assert view(world, LATE).lost
 
 
+@pytest.mark.slow
 def test_lost_artifact_is_reported_once_stays_listed_and_returns_with_its_holder() -> None:
     world = died_in_transfer()
     world.restart(LATE)
@@ -154,6 +157,7 @@ def archive() -> World:
     return world
 
 
+@pytest.mark.slow
 def test_spots_do_not_inherit_games_that_a_persistent_node_holds() -> None:
     world = archive()
     assert holders(world, *KEY) - {"worker"} == {"keeper"}
@@ -164,6 +168,7 @@ def test_spots_do_not_inherit_games_that_a_persistent_node_holds() -> None:
     assert world.run_until(lambda: "spot2" in holders(world, *KEY), 120.0) is not None
 
 
+@pytest.mark.slow
 def test_drain_of_the_only_persistent_holder_still_uses_spots() -> None:
     world = archive()
     assert drain(world, KEEPER, 20.0).copied == 1

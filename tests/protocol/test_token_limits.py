@@ -1,8 +1,12 @@
 """Limits on token nodes, which bound the cost of a leaked token that is used to start many nodes."""
 
+import pytest
+
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+
+pytestmark = pytest.mark.slow
 
 ENROLLED = ("gpu-0", "gpu-1")
 

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from artifacts import Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
@@ -139,6 +140,7 @@ def test_folder_download_starts_with_the_trailing_file_list() -> None:
     assert sorted(index for _, _, index in puller.asked()[:2]) == [38, 39]
 
 
+@pytest.mark.slow
 def test_bytes_in_flight_stay_within_the_budget() -> None:
     puller, record = pulling(manifest_of(400), *(peer(n) for n in range(1, 40)), in_flight=10 * 65536)
     assert puller.transfer.scheduler.outstanding() <= 10 * 65536
@@ -726,6 +728,7 @@ def test_random_inputs_keep_state_consistent_without_busy_loop(steps: list[int])
     run(steps)
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_the_same_inputs_give_the_same_effects(steps: list[int]) -> None:
     assert repr(run(steps).log) == repr(run(steps).log)

@@ -37,6 +37,7 @@ def test_lag_of_a_steady_writer_counts_from_its_first_unsent_version() -> None:
     assert world.run_until(lambda: not lag(world, 0), 90.0) is not None
 
 
+@pytest.mark.slow
 def test_lag_stays_small_while_the_receiver_is_always_a_little_behind() -> None:
     world = world_of(*quiet(2, copies=1), carrier="pieces")
     world.limit(0, 200 * KB, None)

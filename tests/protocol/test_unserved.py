@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from artifacts import manifest_of, peer
 from cores import KB, core, holders, told, world_of
 from puller import Puller
@@ -121,6 +122,7 @@ def test_own_artifact_without_a_copy_is_reported_after_ten_minutes_if_a_member_c
     assert alone() == []
 
 
+@pytest.mark.slow
 def test_retiring_the_origin_does_not_let_keep_delete_the_last_copies() -> None:
     rules = RuleSettings(want=("models",), copies=1, keep=(Keep(kind="models", newest=1),))
     world = world_of(PeerSpec("n0", rules=IDLE), PeerSpec("n1", rules=rules), PeerSpec("n2", rules=rules))

@@ -155,6 +155,7 @@ def test_holder_choice_is_stable_across_releases() -> None:
 PINNED = ["play-4", "play-8", "play-0"]
 
 
+@pytest.mark.slow
 def test_holder_share_is_proportional_to_weight() -> None:
     light = [peer(f"l-{index}", ephemeral=True, disk=disk(99)) for index in range(10)]
     heavy = [peer(f"h-{index}", disk=disk(0)) for index in range(10)]

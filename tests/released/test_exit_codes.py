@@ -93,6 +93,7 @@ TABLE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("situation", "doctor", "drain", "status"), TABLE)
 def test_exit_codes(
     sandbox: Sandbox,

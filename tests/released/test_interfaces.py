@@ -60,6 +60,7 @@ def settings(value: Any, path: str) -> Iterator[str]:
         yield f"{path} = {json.dumps(float(value) if type(value) is int else value)}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", RECORDED)
 def test_configurations_keep_their_meaning(sandbox: Sandbox, version: str) -> None:
     examples = HERE / version / "examples"
@@ -81,6 +82,7 @@ def run_program(sandbox: Sandbox, name: str, *arguments: str) -> str:
     return subprocess.check_output(command, cwd=sandbox.root, env=environment, text=True, timeout=3 * TIMEOUT)
 
 
+@pytest.mark.slow
 def test_stories_and_extensions_still_load(sandbox: Sandbox) -> None:
     assert [read_story(path) for path in HERE.glob("*/examples/story.yaml")]
     run_program(sandbox, "examples/extensions.py")

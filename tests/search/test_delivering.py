@@ -86,6 +86,7 @@ async def test_checkpoint_deleted_file_by_file_stays_away_until_it_is_asked_for(
     assert tree(b) == tree(a)
 
 
+@pytest.mark.essential
 @on(a=TRAINER, b=TRAINER)
 async def test_deletion_that_was_not_seen_is_undone(start: Start, a, b) -> None:
     await save(a, "models/c-1/x", "models/c-1/y", "models/c-2/x")

@@ -67,6 +67,7 @@ def test_crash_after_a_step_loses_and_leaves_nothing(tmp_path: Path, step: str) 
     on(**PAIR)(story)(tmp_path)
 
 
+@pytest.mark.essential
 @on(**PAIR)
 async def test_successor_that_changes_during_the_comparison_proves_nothing(start: Start, a, b) -> None:
     def find_nothing_lacking(*_: object, **limits: int) -> int:

@@ -59,6 +59,7 @@ async def test_next_trainer_publishes_its_link_in_place_of_a_delivered_copy(star
     assert last(c).is_symlink()
 
 
+@pytest.mark.essential
 def test_restored_delivery_gives_way_to_the_newest(tmp_path):
     @on(a=MIRROR, b=PLAYER)
     async def story(start: Start, a, b) -> None:

@@ -23,7 +23,7 @@ from ringgossip.identity import Address
 from ringgossip.net.ports import open_ports
 from ringgossip.service.pages import policy
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.slow, pytest.mark.trio]
 
 Make = Callable[..., PeerConfig]
 

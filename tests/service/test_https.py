@@ -119,6 +119,7 @@ async def test_curl_downloads_and_resumes(published, tmp_path: Path) -> None:
     assert got.read_bytes() == file.read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("chromedriver") is None, reason="chromium and its driver are not installed")
 async def test_a_browser_finds_a_file_and_downloads_it(published, tmp_path: Path) -> None:
     visitor, file, artifact = published
@@ -141,6 +142,7 @@ async def test_a_browser_finds_a_file_and_downloads_it(published, tmp_path: Path
     await trio.to_thread.run_sync(visit)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("rclone") is None, reason="rclone is not installed")
 async def test_rclone_sync_mirrors_a_node(config: Make, tmp_path: Path, monkeypatch) -> None:
     source, mirror = tmp_path / "source", tmp_path / "mirror"
@@ -196,6 +198,7 @@ async def test_last_modified_is_the_time_of_publication(published) -> None:
     assert (await ask(range="bytes=-7", if_range=date))[0] == 206
 
 
+@pytest.mark.slow
 async def test_range_requests_return_the_requested_bytes(published) -> None:
     visitor, file, artifact = published
     data, tag = file.read_bytes(), f'"{artifact.root}"'
@@ -304,6 +307,7 @@ async def test_folders_are_listed_as_html_and_json(published) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_a_folder_is_served_file_by_file(config: Make, tmp_path: Path) -> None:
     folder = tmp_path / "run 1"
     data = {
@@ -334,6 +338,7 @@ async def test_a_folder_is_served_file_by_file(config: Make, tmp_path: Path) -> 
         assert (await visitor.ask("/models/alice/run%201/none/"))[0] == 404
 
 
+@pytest.mark.slow
 async def test_file_changed_during_download_is_truncated_not_corrupted(config: Make, tmp_path: Path) -> None:
     file = tmp_path / "model.pth"
     data = os.urandom(48_000_000)  # more than two sockets and the buffers between them hold
@@ -373,6 +378,7 @@ async def test_https_traffic_counts_against_the_budget(config: Make, tmp_path: P
         assert status == 503 and b"the budget of this node is spent" in body
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
 async def test_custom_certificate_is_not_replaced(config: Make) -> None:
     settings = config(chunks=ANY)

@@ -89,6 +89,7 @@ def test_counters_are_also_exported_under_conventional_names() -> None:
     assert found[("ringgossip_sent_datagram_bytes_total", ())] == 3
 
 
+@pytest.mark.slow
 def test_every_counter_in_the_code_has_a_description() -> None:
     package = Path(ringgossip.__file__).parent
     calls = [

@@ -198,6 +198,7 @@ def test_max_min_rates_match_hand_calculation() -> None:
     assert max_min_rates([(0, 1)], [None, None], [None, None]) == [float("inf")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_pieces_carrier_approximates_max_min_fairness(seed: int) -> None:
     generator = Random(seed)

@@ -13,6 +13,8 @@ from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.simulation import read_story, run_story
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path(__file__).parents[2] / "simulations"
 Patch = pytest.MonkeyPatch
 

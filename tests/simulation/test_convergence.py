@@ -84,6 +84,7 @@ def test_quiet_detects_traffic_on_links(world: World) -> None:
     assert line.startswith("quiet: 5") and line.endswith(" bytes/s per peer on links, 400 at most")
 
 
+@pytest.mark.slow
 def test_liveness_heals_only_the_core_subset(tmp_path: Path) -> None:
     path = tmp_path / "story.yaml"
     path.write_text("peers: 8\nsafety: 5\nliveness: {within: 60, core: 0.25}\n")

@@ -42,6 +42,7 @@ def test_data_takes_the_open_route() -> None:
     assert not world.problems()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", [120.0, 250.0, 450.0])
 def test_transfer_resumes_within_a_minute_after_any_outage(outage: float) -> None:
     world = cluster()

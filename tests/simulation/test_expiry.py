@@ -1,11 +1,14 @@
 """Certificate expiry excludes a node, without membership flapping when clocks differ."""
 
+import pytest
 from facts import Saying
 
 from ringgossip.events import Event, PeerLost, PeerRecovered, PeerSuspected, StrangerRefused
 from ringgossip.protocol.membership.member_states import LENIENT
 from ringgossip.simulation import World
 from ringgossip.simulation.specs import PeerSpec
+
+pytestmark = pytest.mark.slow
 
 DAY = 86_400
 LIFE = DAY + 300  # lifetime of peer-4's certificate

@@ -529,6 +529,7 @@ def test_torn_or_lost_writes_are_detected_and_refetched(word: str) -> None:
 # --- Byzantine peers ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", LIES)
 def test_liar_is_detected_and_honest_peers_converge(way: str) -> None:
     world = running(5, carrier="pieces")

@@ -1,5 +1,6 @@
 """The gossip key is required on links as well as for datagrams, and can be rotated."""
 
+import pytest
 from facts import says
 
 from ringgossip.events import GossipKeysRefused, PeerLost, StrangerRefused
@@ -31,6 +32,7 @@ def test_valid_certificate_without_gossip_key_is_refused() -> None:
     assert len(refusals) <= 6
 
 
+@pytest.mark.slow
 def test_three_step_key_rotation_causes_no_disruption() -> None:
     world = World(5)
     world.start()

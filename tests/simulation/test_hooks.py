@@ -55,6 +55,7 @@ def everywhere(world: World) -> Sequence[str]:
     return [node.name for node in world.nodes if not node.disk.holdings]
 
 
+@pytest.mark.slow
 def test_partners_hook_chooses_gossip_targets(story: Story) -> None:
     usual = run_story(story.using(measures={"news": news}), 1)
     ring = run_story(story.using(measures={"news": news}, partners=next_one), 1)
@@ -81,6 +82,7 @@ def test_custom_always_promise_can_fail_a_run(story: Story) -> None:
     assert greedy.promises[-3].detail.startswith("no_files is broken at 0.5")
 
 
+@pytest.mark.slow
 def test_custom_eventually_promise_reports_its_time(story: Story) -> None:
     own = story.using(eventually={"everywhere": (everywhere, 20.0)})
     late = run_story(read_story(Path(story.file), {"workload.publish.at": 3.95}).using(
@@ -93,6 +95,7 @@ def test_custom_eventually_promise_reports_its_time(story: Story) -> None:
     assert broken.failure == "never" and "1 left, for example: no" in broken.promises[-1].detail
 
 
+@pytest.mark.slow
 def test_hooks_survive_pickling_to_workers(story: Story) -> None:
     own = story.using(partners=next_one, measures={"news": news})
     again: Story = pickle.loads(pickle.dumps(own))

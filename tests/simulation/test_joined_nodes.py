@@ -12,6 +12,7 @@ from ringgossip.simulation import read_story, run_story
 STORY = Path(__file__).parent.parent.parent / "simulations" / "joined_nodes.yaml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_token_nodes_converge_without_protocol_errors_on_older_peers(
     monkeypatch: pytest.MonkeyPatch, seed: int

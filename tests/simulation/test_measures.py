@@ -191,6 +191,8 @@ def run_of(folder: Path, text: str) -> Run:
     return run_story(read_story(path), 1)
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [10, 100])
 def test_settle_time_ends_with_the_last_copy_at_any_size(tmp_path: Path, peers: int) -> None:
     found = run_of(tmp_path, STORY.format(peers=peers)).measures

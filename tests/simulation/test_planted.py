@@ -36,6 +36,8 @@ from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.stories.story import Story
 
+pytestmark = pytest.mark.slow
+
 PLAIN = """
 story: planted
 peers: [{count: 5, role: selfplay, want: all, name: peer}]

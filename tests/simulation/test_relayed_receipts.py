@@ -82,6 +82,7 @@ def test_lost_copy_and_origin_restart_are_handled_through_the_relay() -> None:
     assert world.run_until(lambda: len(holders(world, 1, ticket)) == 4, within=90) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opened", [1, 3])
 def test_idle_relay_traffic_is_low(opened: int) -> None:
     world = a_world(closed=6, opened=opened)

@@ -27,6 +27,7 @@ def told_by(python: str, hash_seed: int) -> dict[str, str]:
     return hashes
 
 
+@pytest.mark.slow
 def test_runs_match_pinned_hashes_under_another_hash_seed() -> None:
     pinned = json.loads(replay.PINNED.read_text())
     assert told_by(sys.executable, 4711) == pinned, "meant so? then: python tests/helpers/replay.py --write"

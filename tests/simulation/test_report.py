@@ -159,6 +159,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
         yield browser
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [1280, 400])
 def test_page_renders_in_a_browser_without_errors(
@@ -193,6 +194,7 @@ def promise(name: str, kind: str, passed: bool) -> dict[str, object]:
     return {"name": name, "kind": kind, "passed": passed, "sentence": "so it is", "detail": ""}
 
 
+@pytest.mark.slow
 def test_sometimes_promises_are_judged_across_seeds() -> None:
     reports = [a_run(1), a_run(2)]
     for report, times in zip(reports, (0, 3), strict=True):

@@ -41,6 +41,7 @@ def small(tmp_path: Path, text: str = SMALL) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_sweep_runs_every_seed_and_one_in_twenty_twice(tmp_path: Path) -> None:
     batch = sweep(read_story(small(tmp_path)), range(25), Here())
     assert batch.passed, [*batch.failed, batch.differing, batch.never]
@@ -55,6 +56,7 @@ def test_unreached_sometimes_promise_fails_the_batch(tmp_path: Path) -> None:
     assert batch.never == ["NameTakenOver"] and not batch.failed and not batch.passed
 
 
+@pytest.mark.slow
 def test_nondeterministic_seed_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told = 0
 
@@ -116,6 +118,7 @@ def test_ctrl_c_keeps_finished_but_uncollected_results(tmp_path: Path) -> None:
     assert batch.interrupted and sorted(batch.outcomes) == [0, 1, 2, 3] and batch.resume_at == 4
 
 
+@pytest.mark.slow
 def test_killed_worker_keeps_finished_results(tmp_path: Path) -> None:
     def kill(batch: sweeping.Batch) -> None:
         if len(batch.outcomes) >= 2:

@@ -36,6 +36,7 @@ def test_slow_start_sends_the_first_window_at_once_and_doubles_it_each_round_tri
         assert Connections(Sender(BBR), 16).send(size, size, 0.0, 0.1, 0.0) == pytest.approx(rounds * 0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("streams", "rtt", "loss", "rate"),
     [
@@ -121,6 +122,7 @@ def count(world: World) -> int:
 
 
 # Measured with the kernel's TCP between network namespaces; docs/measurements.md has the method.
+@pytest.mark.slow
 @pytest.mark.parametrize("carrier", ["pieces", "fluid"])
 @pytest.mark.parametrize(
     ("rtt", "loss", "mbit", "megabytes", "streams", "measured"),

@@ -118,6 +118,7 @@ def test_broken_promise_is_explained_by_relevant_events(story: Story) -> None:
         assert when <= 4.5
 
 
+@pytest.mark.slow
 def test_a_promise_that_held_is_explained_by_what_made_it_true(file: Path) -> None:
     story = read_story(file, {"liveness.within": 60})
     found = explain(story, 1, "L1")

@@ -11,6 +11,7 @@ from ringgossip.simulation import read_story, run_story
 STORIES = Path(__file__).parents[2] / "simulations"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["anything", "nat_heavy", "spot_termination", "storage_group"])
 def test_after_every_input_the_next_wakeup_is_the_earliest_of_all_machines(
     name: str, monkeypatch: pytest.MonkeyPatch

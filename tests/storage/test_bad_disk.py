@@ -97,6 +97,7 @@ def test_failed_begin_keeps_chunks_and_leaks_no_descriptor(
         assert read_all(store, record) == data
 
 
+@pytest.mark.slow
 def test_abandon_during_local_copy_is_not_a_disk_error(tmp_path: Path) -> None:
     with Store.open(tmp_path / "data") as store:
         old = content(80 * MIB)

@@ -79,6 +79,7 @@ def test_renamed_column_voids_the_counts(database):
     games.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_counts_follow_random_edits(database, seed):
     rng, games = random.Random(seed), Games(database)

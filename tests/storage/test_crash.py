@@ -198,6 +198,8 @@ def check(data: Path, log: Path, resumed: list[int]) -> None:
             store.abandon(row.record.root, keep=True)
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 def test_kill_at_any_time_loses_no_acknowledged_write(tmp_path: Path, log: Path) -> None:
     data, rng = tmp_path / "data", random.Random(7)
     resumed: list[int] = []

@@ -65,6 +65,7 @@ def receive_killed(folder: Path, record: Record, manifest: Manifest, data: bytes
     os.waitpid(child, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", (1, 2, 4, 5))
 def test_every_replica_is_what_its_writer_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

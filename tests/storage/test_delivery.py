@@ -377,6 +377,7 @@ def test_addition_whose_name_the_next_version_needs_becomes_a_backup(site: Site)
     assert [one.read_bytes() for one in site.folder.glob(".ringgossip-backup.m.pth.notes.*")] == [b"mine"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("removes", [False, True])
 def test_addition_survives_a_kill_at_any_step(tmp_path: Path, removes: bool) -> None:
@@ -624,6 +625,7 @@ def test_bytecode_does_not_make_a_folder_the_users(site: Site, published: dict[s
     assert site.files.remove("m.pth") and site.tree() == {"m.pth/__pycache__/notes.txt": b"mine"}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_inbox_knows_after_a_kill_at_any_step_whether_it_delivered(tmp_path: Path) -> None:
     for step in count():
@@ -750,6 +752,7 @@ def test_nothing_of_a_batch_is_placed_if_its_commit_fails(site: Site) -> None:
     assert site.files.deliver_all(orders) == [True, True]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.usefixtures("staging")
 def test_batch_that_is_killed_at_any_step_reaches_an_inbox_exactly_once(tmp_path: Path) -> None:

@@ -21,6 +21,8 @@ from ringgossip.content.record import Record
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
 from ringgossip.storage.store import Store
 
+pytestmark = pytest.mark.slow
+
 KILLS = 8
 GAMES = 60
 

@@ -389,6 +389,7 @@ def test_copy_waits_out_coarse_file_times(live, monkeypatch, mtime, tick):
     assert tick + source.STILL_SECONDS in slept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", "6"))))
 def test_random_writers_give_only_committed_states(live, seed):
     rng = random.Random(seed)

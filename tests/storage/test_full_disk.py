@@ -186,6 +186,7 @@ def test_replicas_can_be_on_a_separate_disk(tmp_path: Path) -> None:
     on_small_disk(tmp_path / "data/replicas", 16 * MIB, play)
 
 
+@pytest.mark.slow
 def test_database_larger_than_the_disk_is_served(tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     with closing(sqlite3.connect(source)) as database:

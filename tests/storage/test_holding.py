@@ -87,6 +87,7 @@ def test_wal_of_a_writer_that_never_pauses_stays_short(path, stepped):
         assert Path(f"{path}-wal").stat().st_size < 30 * 4096
 
 
+@pytest.mark.slow
 def test_recorder_truncates_while_the_helper_follows(path, helper):
     games_in_snapshot(helper, path)
     for _ in range(20):

@@ -185,6 +185,7 @@ def readable_version(path: Path) -> int | None:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_kill_at_any_step_leaves_no_readable_mixture(tmp_path: Path) -> None:
     seen = []

@@ -129,6 +129,7 @@ def test_append_costs_the_appended_bytes(author: Author, monkeypatch, deltas: bo
     assert read_all(author.store, record) == author.path.read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_any_history_gives_exact_snapshots_and_keeps_what_a_version_drops(author: Author, seed: int) -> None:
     rng = random.Random(seed)

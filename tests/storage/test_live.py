@@ -79,6 +79,7 @@ def test_a_restart_clears_old_snapshots(tmp_path: Path, source: Path) -> None:
         assert len(read_all(store, new)) == new.size
 
 
+@pytest.mark.slow
 def test_another_peer_fetches_only_what_changed(store: Store, source: Path, tmp_path: Path) -> None:
     with Store.open(tmp_path / "other") as other:
         fetched = []

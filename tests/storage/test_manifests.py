@@ -53,6 +53,7 @@ def test_only_the_latest_delta_base_of_a_content_is_stored(tmp_path: Path) -> No
         store._index.ask(work)
 
 
+@pytest.mark.slow
 def test_chunks_are_found_whatever_versions_come_and_go(tmp_path: Path) -> None:
     rng = random.Random(5)
 
@@ -263,6 +264,7 @@ def test_storing_a_large_manifest_on_a_full_disk_raises_no_room(tmp_path) -> Non
             )
 
 
+@pytest.mark.slow
 def test_author_and_receiver_store_the_next_version_of_a_database_as_deltas(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(manifests, "SPARSE_FROM", 1)
     monkeypatch.setattr(manifest_cache, "_AT_ONCE", 0)

@@ -19,6 +19,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_deletions_are_found_that_a_sample_of_0_5_does_not_show(tmp_path: Path) -> None:
     with Store.open(tmp_path / "data") as store:

@@ -406,6 +406,7 @@ def meddle(rng: random.Random, one: Receiver, opened: contextlib.ExitStack, late
                 execute(path, "PRAGMA journal_mode=WAL")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["net.bin", "ckpt/", "s.db"])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", "4"))))
 def test_every_visible_version_equals_what_was_published(tmp_path: Path, name: str, seed: int) -> None:

@@ -19,6 +19,8 @@ from ringgossip.storage.snapshots import keeping, overlays
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store
 
+pytestmark = pytest.mark.slow
+
 GAMES = 100
 CHUNK = 2**16
 

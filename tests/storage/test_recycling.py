@@ -16,7 +16,7 @@ from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 MORE_SEEDS = range(1, int(os.environ.get("RINGGOSSIP_SEEDS", 4)))
 

@@ -90,6 +90,7 @@ def snapshot(helper: SnapshotHelper, source: Path, name: str = "copy", **options
     return taken
 
 
+@pytest.mark.slow
 def test_uncommitted_wal_transaction_is_excluded(helper: SnapshotHelper, source: Path) -> None:
     writer = start_hanging_writer(source, "wal")
     try:
@@ -205,6 +206,7 @@ def test_wal_database_in_exclusive_locking_mode_is_copied(helper: SnapshotHelper
         assert helper.snapshot(source, source.parents[1] / "copy", chunk_size=CHUNK).games_total == 1
 
 
+@pytest.mark.slow
 def test_busy_rollback_writer_is_stalled_briefly_or_not_at_all(helper: SnapshotHelper, source: Path) -> None:
     with closing(sqlite3.connect(source)) as database:
         database.execute("PRAGMA synchronous=OFF")
@@ -354,6 +356,7 @@ def test_an_existing_file_is_never_overwritten(helper: SnapshotHelper, source: P
     assert target.read_text() == "a user's"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     shutil.which("setpriv") is None or os.geteuid() != 0, reason="needs root to become nobody"
 )

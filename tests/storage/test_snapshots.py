@@ -37,6 +37,7 @@ def changed_chunks(old: SnapshotTaken, new: SnapshotTaken) -> int:
     return sum(new.hashes[at : at + 32] not in held for at in range(0, len(new.hashes), 32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("journal_mode", ["wal", "delete"])
 def test_snapshot_beside_a_writer_is_an_intact_committed_state(
     helper: SnapshotHelper, tmp_path: Path, journal_mode: str
@@ -78,6 +79,7 @@ def test_snapshot_beside_a_writer_is_an_intact_committed_state(
     assert taken[0].games_total != taken[-1].games_total
 
 
+@pytest.mark.slow
 def test_checkpoint_during_a_kernel_copy_does_not_tear_it(helper: SnapshotHelper, tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     rng = random.Random(1)
@@ -207,6 +209,7 @@ def test_helper_is_small_starts_lazily_and_serves_many_threads(tmp_path: Path) -
         helper.fingerprint(sources[0])
 
 
+@pytest.mark.slow
 def test_a_helper_that_dies_is_started_again(tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     sqlite3.connect(source).execute("CREATE TABLE games (id)").connection.close()
@@ -281,6 +284,7 @@ def test_a_helper_that_cannot_start_is_a_clear_error(tmp_path: Path) -> None:
             helper.fingerprint(tmp_path / "games.db")
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_hung_source_times_out_and_the_helper_restarts(tmp_path: Path) -> None:
     source = tmp_path / "games.db"

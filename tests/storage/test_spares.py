@@ -167,6 +167,7 @@ def test_reader_keeps_seeing_the_version_it_opened(
     close()
 
 
+@pytest.mark.slow
 @linux
 def test_reader_that_moves_between_versions_costs_one_more_file(receiver: Receiver) -> None:
     data, path, inodes = FIRST, receiver.store.path_of(receiver.held[0]), set[int]()

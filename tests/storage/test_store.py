@@ -59,6 +59,7 @@ def test_new_store_gets_a_unique_persistent_id(tmp_path: Path) -> None:
         assert again.restored.store == number
 
 
+@pytest.mark.slow
 def test_second_process_gets_the_pid_of_the_lock_holder(store: Store) -> None:
     code = (
         "import sys, pathlib; from ringgossip.storage.store import Store; "

@@ -5,6 +5,8 @@ import sqlite3
 from pathlib import Path
 from typing import IO
 
+import pytest
+
 from ringgossip.storage.snapshots.tracking import WalTracker
 
 
@@ -118,6 +120,7 @@ def follow(path: Path, seed: int) -> int:
     return known
 
 
+@pytest.mark.slow
 def test_no_changed_page_is_missed_and_many_are_known(tmp_path: Path) -> None:
     known = [follow(tmp_path / f"{seed}.db", seed) for seed in range(16)]
     assert sum(known) > 16 * 120 / 4

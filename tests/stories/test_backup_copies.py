@@ -42,6 +42,7 @@ def problem_codes(world, index):
     return {found.code for found in core(world, index).query.problems(world.nodes[index].clock())}
 
 
+@pytest.mark.slow
 def test_late_players_take_no_copy_of_what_has_enough():
     world = fleet(7)
     for index in range(4, 8):
@@ -116,6 +117,7 @@ def test_player_takes_only_the_copies_that_leave_its_disk_within_the_limits():
     assert all(backups(world, record) for record in records)
 
 
+@pytest.mark.slow
 def test_repair_passes_over_a_chosen_player_without_room():
     world = fleet(4)
     measure(world, 2, FLOOR + SIZE // 2)

@@ -99,6 +99,7 @@ def test_sources_share_the_receive_limit_by_drain_urgency() -> None:
     assert taken.longest["stays"] <= (ratio + 2) * CHUNK / LINE + 0.3
 
 
+@pytest.mark.slow
 def test_ephemeral_sources_files_arrive_first_in_proportion_to_weight() -> None:
     shares = []
     for seed in range(16):

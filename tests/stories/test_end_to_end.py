@@ -45,6 +45,7 @@ def test_publication_reaches_all_peers() -> None:
         assert [type(event) for _, event in node.events].count(ArtifactCompleted) == 1
 
 
+@pytest.mark.slow
 def test_next_version_transfers_only_deltas() -> None:
     world = together(World(5, seed=1))  # With about one seed in eight, a single chunk is sent whole.
     world.publish(0, "games", "games.db", size=20 * MB)
@@ -58,6 +59,8 @@ def test_next_version_transfers_only_deltas() -> None:
     assert 0.015 < moved / (4 * 20 * MB) / changed < 0.03, "the others have the old version too"
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 def test_cluster_converges_despite_loss_duplication_and_corruption() -> None:
     weather = Weather(loss=0.3, duplication=0.1, reordering=0.3, corruption=0.02)
     world = World(5, seed=3, wire="real", weather=weather)
@@ -82,6 +85,7 @@ def test_partitioned_halves_progress_and_converge_after_healing() -> None:
     assert took is not None, world.problems()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [False, True])
 def test_a_peer_that_dies_in_the_middle_of_a_transfer_resumes_it(machine: bool) -> None:
     world = World(5, seed=5, carrier="pieces")
@@ -152,6 +156,7 @@ def test_peer_with_full_disk_does_not_block_others_and_catches_up() -> None:
     assert world.settle(60.0) is not None, world.problems()
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_and_another_seed_another() -> None:
     def run(seed: int) -> str:
         world = World(5, seed=seed, wire="real", weather=Weather(loss=0.1))
@@ -165,6 +170,7 @@ def test_the_same_seed_gives_the_same_run_and_another_seed_another() -> None:
     assert run(1) == run(1) != run(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_random_faults_break_no_promise_and_all_converge_after_them(seed: int) -> None:
     carrier = ("unlimited", "pieces", "fluid")[seed % 3]

@@ -46,6 +46,7 @@ def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
     assert {"once", "by_node"} <= {key for rule in rules for key in rule}
 
 
+@pytest.mark.slow
 def test_fleet_stories_spread_routine_versions_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     batched, receive = [], dispatch.receive
 

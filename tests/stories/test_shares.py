@@ -19,6 +19,8 @@ from ringgossip.simulation.stories.lifecycle_tasks import Users
 from ringgossip.simulation.stories.story import Publish, Story
 from ringgossip.simulation.stories.workload import Requests, schedule
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path(__file__).parents[2] / "simulations"
 UPLINK = 1e6  # the holder's uplink, in bytes per second
 GAMES_CHUNK = 65536

@@ -9,6 +9,8 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
+pytestmark = pytest.mark.slow
+
 NONE = RuleSettings(copies=0)
 CYCLE = 30.0
 

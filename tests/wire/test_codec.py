@@ -127,6 +127,7 @@ def refused(data: bytes) -> str:
 # --- round trips ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @every_message
 def test_message_round_trips(message: type[Message]) -> None:
     @settings(max_examples=25, deadline=None)
@@ -385,12 +386,14 @@ json_like = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from(sorted(MESSAGES)), st.lists(json_like, max_size=6))
 def test_wrong_values_behind_a_known_tag_only_ever_raise_peer_misbehaved(tag: int, fields: list[Any]) -> None:
     harmless(msgpack.packb([tag, *fields]))
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(
     st.sampled_from(sorted(MESSAGES.values(), key=lambda message: message.__name__)).flatmap(some),

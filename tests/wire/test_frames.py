@@ -64,6 +64,7 @@ def on_the_wire(parts: list[tuple[bytes, bytes]]) -> bytes:
 sizes = st.one_of(st.integers(1, 50), st.integers(1, 40_000))
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     st.integers(1, 8).flatmap(lambda n: st.lists(st.tuples(st.booleans(), sizes), min_size=n, max_size=n)),

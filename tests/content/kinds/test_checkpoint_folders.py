@@ -70,6 +70,7 @@ def test_metadata_of_another_program_is_ignored(tmp_path: Path, content: bytes) 
     assert inspect(tmp_path).warnings == ()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_folder_written_by_torch_is_checked(tmp_path: Path) -> None:
     torch = pytest.importorskip("torch")

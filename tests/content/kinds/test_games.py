@@ -178,6 +178,7 @@ def test_an_arrived_replica_must_be_whole_and_in_rollback_mode(tmp_path: Path) -
         assert reason in str(check_arrival(path))
 
 
+@pytest.mark.slow
 def test_a_wal_that_comes_and_goes_is_no_trouble_when_sizes_are_told(tmp_path: Path) -> None:
     path = tmp_path / "games.db"
     path.write_bytes(bytes(100))

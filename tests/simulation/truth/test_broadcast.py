@@ -16,6 +16,7 @@ def test_few_receivers_finish_in_the_minimum_time(setup: dict[str, int]) -> None
     assert found["ratio"] >= 1.0
 
 
+@pytest.mark.slow
 def test_eight_receivers_finish_within_ten_percent_of_the_minimum() -> None:
     found = run({"n": 8, "m": 64, "down": None}, "test")
     assert 1.0 <= found["ratio"] <= 1.10
@@ -29,6 +30,7 @@ def test_slowest_downlink_bounds_the_broadcast_time() -> None:
     assert 1.0 <= found["ratio"] <= 1.25
 
 
+@pytest.mark.slow
 def test_broadcast_completes_when_all_downlinks_are_slow() -> None:
     found = run({"n": 8, "m": 32, "down": 0.25}, "test")
     assert 1.0 <= found["ratio"] <= 1.5

@@ -8,6 +8,8 @@ import pytest
 from ringgossip.protocol.settings import RumorSettings
 from ringgossip.simulation.truth.epidemics import Sites, run, theory
 
+pytestmark = pytest.mark.slow
+
 
 def means(runs: int, **setup: object) -> dict[str, float]:
     results = [run(setup, f"test/{number}") for number in range(runs)]

@@ -6,6 +6,8 @@ from small_study import verdicts
 from ringgossip.simulation.truth.lifeguard import Blocking, published
 from ringgossip.simulation.truth.swim import world_of
 
+pytestmark = pytest.mark.slow
+
 FEW = {"n": 16, "lasting": 10.0, "cells": [[6, 9.0, 0.02]]}
 
 

@@ -40,6 +40,7 @@ def study(tmp_path: Path) -> Path:
     return tmp_path / "own.yaml"
 
 
+@pytest.mark.slow
 def test_each_figure_is_compared_where_it_is_expected(study: Path, capsys: Captured) -> None:
     assert main(["simulate", "--truth", "--study", str(study), "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)["rows"]

@@ -2,12 +2,14 @@
 
 from random import Random
 
+import pytest
 from small_study import verdicts
 
 from ringgossip.protocol.settings import MembershipSettings, ProtocolSettings
 from ringgossip.simulation.truth.swim import Contacts
 
 
+@pytest.mark.slow
 def test_a_crash_is_found_within_the_periods_of_the_paper() -> None:
     in_step = verdicts("swim-detection", "in step", 15, n=40)["periods"]
     assert in_step.within and in_step.measured >= 1
@@ -33,11 +35,13 @@ def test_round_robin_probe_gap_is_under_two_rounds() -> None:
     assert 6 <= row.measured <= 9
 
 
+@pytest.mark.slow
 def test_dissemination_follows_the_formula() -> None:
     rows = verdicts("swim-infection", "from 25", 4)
     assert [row.within for row in rows.values()] == [True] * 5
 
 
+@pytest.mark.slow
 def test_dissemination_without_retransmits_is_too_slow() -> None:
     rows = verdicts("swim-infection", "from 25", 2, told=0)
     assert not rows["know after 2"].within
