@@ -59,7 +59,7 @@ class _Standing(NamedTuple):
     is_held: bool
     is_wanted: bool
     reason: str  # why the node wants the version, or why not
-    gone: str  # `left` or `lost`; empty for a live node
+    gone: str  # `left`, `lost` or `refused`; empty for a live node
 
     @property
     def is_coming(self) -> bool:
@@ -337,7 +337,9 @@ class Explainer:
         return verdict
 
     def _gone(self, peer: PeerId) -> str:
-        """Return `left` or `lost` for a departed member; empty if it is live or unknown."""
+        """Return `left`, `lost` or `refused` for a departed member; empty if it is live or unknown."""
+        if self._membership.is_refused(peer):
+            return "refused"
         member = self._membership.member(peer)
         return "" if member is None else _GONE.get(member.state, "")
 
@@ -396,6 +398,8 @@ class Explainer:
         """Describe the fallback for a version that no live member holds; empty if one does."""
         current = self._placement.current(record)
         if current is None:
+            if self._membership.is_running_refused(record.origin):
+                return f"It is unavailable until {record.origin} is upgraded."
             return "It is lost until a holder returns."
         return f"Version {current.sequence} is used instead." if current.sequence < record.sequence else ""
 
