@@ -98,7 +98,9 @@ async def test_run_that_begins_again_ends_nothing_until_the_user_does(run: Run) 
     await run.save("v0/step-1", "v1/step-1", "v0/other-10", delete="v0/step-9")
     assert "v0/step-9, v0/step-8" in run.problem() and f"`ringgossip expire {run.folder}`" in run.problem()
     assert len(list(run.b.inbox.rglob("step-[89]"))) == 2
-    assert await run.a.peer.expire(run.folder) == {"expired": ["models/a/v0/step-8", "models/a/v0/step-9"]}
+    names = ["models/a/v0/step-8", "models/a/v0/step-9"]
+    assert await run.a.peer.expire(run.folder, dry_run=True) == {"expired": [], "would_expire": names}
+    assert await run.a.peer.expire(run.folder) == {"expired": names}
     await trio.sleep(5)
     assert not run.problem() and not list(run.b.disk.rglob("step-[89]"))
 

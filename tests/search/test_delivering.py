@@ -266,14 +266,16 @@ SPOT = {"share": [MODELS | {"mirror": True}], "deliver": [MODELS]}
 
 
 @on(a=SPOT, b=SPOT)
-async def test_fail_back_keeps_one_backup_of_each_original(start: Start, a, b) -> None:
+async def test_fail_back_keeps_a_backup_of_each_original(start: Start, a, b) -> None:
     for turn, trainer in enumerate((a, b, a, b), 1):
         await save(trainer, "models/last", "models/checkpoint_0/weights", text=f"turn {turn}")
     assert {path: (a.work / path).read_text() for path in tree(a)} == {
         "models/last": "turn 4",
         "models/checkpoint_0/weights": "turn 4",
-        "models/.ringgossip-backup.last.superseded": "turn 3",
-        "models/.ringgossip-backup.checkpoint_0.superseded/weights": "turn 3",
+        "models/.ringgossip-backup.last.superseded": "turn 1",
+        "models/.ringgossip-backup.last.superseded.1": "turn 3",
+        "models/.ringgossip-backup.checkpoint_0.superseded/weights": "turn 1",
+        "models/.ringgossip-backup.checkpoint_0.superseded.1/weights": "turn 3",
     }
 
 
