@@ -24,7 +24,7 @@ def test_every_code_is_used_and_every_used_code_is_declared() -> None:
         if re.search(r"ringgossip(\.| import )problems", text):
             for node in ast.walk(ast.parse(text)):
                 if isinstance(node, ast.Call) and re.fullmatch(
-                    r"(problems\.)?problem", ast.unparse(node.func)
+                    r"(problems\.)?[Pp]roblem", ast.unparse(node.func)
                 ):
                     codes = (one.value for one in ast.walk(node.args[0]) if isinstance(one, ast.Constant))
                     used |= {code for code in codes if isinstance(code, str)}

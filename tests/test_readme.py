@@ -315,6 +315,7 @@ def test_enrolling_can_be_followed_from_its_first_command_to_its_last(cluster: M
     assert delivered.read_bytes() == written.read_bytes()
 
 
+@pytest.mark.slow
 def test_every_node_yaml_is_valid_on_the_first_machine(cluster: Machines, tmp_path: Path) -> None:
     examples = [block for block in BLOCKS if block.marks.get("file") == "node.yaml"]
     assert len(examples) > 10

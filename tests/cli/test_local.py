@@ -42,6 +42,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[PeerProcess
         try:
             bob.ready()
             until(lambda: sum(entry["state"] == "alive" for entry in alice.client.members()) == 2)
+            until(lambda: all(peer.client.status()["links"] for peer in (alice, bob)), "their link")
             yield alice, bob
         finally:
             bob.kill()
