@@ -27,6 +27,8 @@ from ringgossip.storage.snapshots.samples import (
 )
 from ringgossip.storage.store import Store
 
+pytestmark = pytest.mark.slow
+
 
 def fill_sql(table: str, values: str, count: int = 200) -> str:
     numbers = f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})"
@@ -180,7 +182,6 @@ def as_delta(store: Store, path: Path) -> Record:
     return second
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "how", ["edited", "peer off", "moved", pytest.param("copied", marks=pytest.mark.linux)]
 )
@@ -205,7 +206,6 @@ def test_restore_is_found_although_the_count_grew(tmp_path: Path, how: str) -> N
         assert [begun_again(store, path) for _attempt in range(2)] == [how != "edited"] * 2
 
 
-@pytest.mark.slow
 def test_new_start_is_reported_until_it_is_published(tmp_path: Path) -> None:
     path = tmp_path / "g.db"
     with Store.open(tmp_path / "data") as store:
@@ -224,7 +224,6 @@ def test_new_start_is_reported_until_it_is_published(tmp_path: Path) -> None:
         assert not begun_again(store, make(path, range(60)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_held", [True, False])
 def test_data_folder_without_samples_uses_its_snapshot(tmp_path: Path, is_held: bool) -> None:
     path = tmp_path / "g.db"
@@ -241,7 +240,6 @@ def test_data_folder_without_samples_uses_its_snapshot(tmp_path: Path, is_held: 
         assert begun_again(store, large_games(path, 120))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True])
 def test_author_keeps_a_delta_predecessor_as_a_whole_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restart: bool
@@ -311,7 +309,6 @@ def test_earlier_epoch_that_is_overtaken_while_it_is_finalised_is_restored_as_a_
         assert store.restored.holdings == (late, newest) and not store.restored.history
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("helper", [SnapshotHelper, Large])
 def test_games_count_as_deleted_once_their_moves_are(helper: type[SnapshotHelper], tmp_path: Path) -> None:
     path = tmp_path / "a.db"
@@ -361,7 +358,6 @@ def test_small_database_notices_any_game_that_loses_its_moves(tmp_path: Path) ->
     assert [snapshot.deletion for snapshot in taken] == [(0, 0), (1, 1), (0, 0), (1, 1)]
 
 
-@pytest.mark.slow
 def test_displaced_database_keeps_its_roster(tmp_path: Path) -> None:
     mark = "UPDATE games SET game_status = '{}' WHERE game_id = 7".format
     _, taken = snapshots_after(tmp_path, SCHEMAS["moves"] + mark("active"), mark("completed"), others=32)
@@ -373,7 +369,6 @@ EPISODES = "CREATE TABLE IF NOT EXISTS episodes(id INTEGER PRIMARY KEY, body, pr
 )
 
 
-@pytest.mark.slow
 def test_rows_of_another_table_count_as_games(tmp_path: Path) -> None:
     roll = f"{EPISODES} DELETE FROM episodes WHERE id <= (SELECT max(id) - 200 FROM episodes)"
     steps = [
@@ -402,7 +397,6 @@ RESULTS = "CREATE TABLE games(id INTEGER PRIMARY KEY, winner);" + fill_sql("game
 QUEUE = "CREATE TABLE queue(job);" + fill_sql("queue", "1", 300)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "change", "games"),
     [
@@ -437,7 +431,6 @@ def test_rows_may_be_spread_over_an_older_and_a_newer_copy(tmp_path: Path) -> No
     assert not has_rows_of_its_own(middle, [newer, older])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("helper", [SnapshotHelper, Large])
 def test_each_deleted_row_beside_the_games_is_noticed(tmp_path: Path, helper: type[SnapshotHelper]) -> None:
     changes = (f"{EPISODES} DELETE FROM episodes WHERE id = {row}" for row in (3, 0, 5, 103))

@@ -18,6 +18,8 @@ from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.source import copy_database
 
+pytestmark = pytest.mark.slow
+
 CHUNK = 65536
 ROWS = 3000
 
@@ -95,7 +97,6 @@ def write(source: Path, seed: int, stopped: threading.Event, failures: list[Base
         failures.append(failure)
 
 
-@pytest.mark.slow
 def test_snapshot_is_consistent_under_writers_checkpoints_and_vacuums(
     helper: SnapshotHelper, source: Path, tmp_path: Path
 ) -> None:
@@ -123,7 +124,6 @@ def test_snapshot_is_consistent_under_writers_checkpoints_and_vacuums(
     assert {entry.name for entry in tmp_path.iterdir() if "-" in entry.name} == set()
 
 
-@pytest.mark.slow
 def test_only_changed_chunks_are_written_and_the_source_is_untouched(
     helper: SnapshotHelper, source: Path, tmp_path: Path
 ) -> None:
@@ -148,7 +148,6 @@ def test_only_changed_chunks_are_written_and_the_source_is_untouched(
             }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("what", ["grown", "shrunk", "most of it"])
 def test_snapshot_of_a_grown_shrunk_or_mostly_changed_database(
     helper: SnapshotHelper, source: Path, tmp_path: Path, what: str

@@ -13,7 +13,7 @@ from ringgossip.storage.snapshots import following
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.wal import read_position
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.linux, pytest.mark.slow]
 
 INSERT, TRUNCATE = "INSERT INTO games VALUES (randomblob(3000))", "PRAGMA wal_checkpoint(TRUNCATE)"
 
@@ -87,7 +87,6 @@ def test_wal_of_a_writer_that_never_pauses_stays_short(path, stepped):
         assert Path(f"{path}-wal").stat().st_size < 30 * 4096
 
 
-@pytest.mark.slow
 def test_recorder_truncates_while_the_helper_follows(path, helper):
     games_in_snapshot(helper, path)
     for _ in range(20):

@@ -17,7 +17,7 @@ from ringgossip.storage.holdings import links
 from ringgossip.storage.incoming import in_place, receiving, spares
 from ringgossip.storage.store import Store
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.linux, pytest.mark.slow]
 COUNT = "SELECT count(*) - 1099 FROM games"  # equals the sequence
 WRITE = "UPDATE games SET moves = zeroblob(3000) WHERE rowid = 900"
 

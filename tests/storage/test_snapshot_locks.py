@@ -20,6 +20,8 @@ from waiting import until
 from ringgossip.content.kinds.games import verify_game_count
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 
+pytestmark = pytest.mark.slow
+
 CHUNK = 65536
 PROJECT = Path(__file__).parents[3]
 
@@ -38,7 +40,6 @@ def another_process_can_lock(path: Path) -> bool:
     return code == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("journal_mode", ["wal", "delete"])
 def test_a_host_in_the_middle_of_a_transaction_keeps_its_lock_and_can_commit(
     tmp_path: Path, journal_mode: str
@@ -98,7 +99,6 @@ def stopped_meanwhile(helper: SnapshotHelper):
         os.kill(pid, signal.SIGCONT)
 
 
-@pytest.mark.slow
 def test_closing_a_database_during_a_copy_still_checkpoints_it(
     helper: SnapshotHelper, tmp_path: Path
 ) -> None:

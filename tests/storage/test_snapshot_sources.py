@@ -24,6 +24,8 @@ from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.standalone import page_checksum
 
+pytestmark = pytest.mark.slow
+
 CHUNK = 65536
 PROJECT = Path(__file__).parents[3]
 
@@ -90,7 +92,6 @@ def snapshot(helper: SnapshotHelper, source: Path, name: str = "copy", **options
     return taken
 
 
-@pytest.mark.slow
 def test_uncommitted_wal_transaction_is_excluded(helper: SnapshotHelper, source: Path) -> None:
     writer = start_hanging_writer(source, "wal")
     try:
@@ -206,7 +207,6 @@ def test_wal_database_in_exclusive_locking_mode_is_copied(helper: SnapshotHelper
         assert helper.snapshot(source, source.parents[1] / "copy", chunk_size=CHUNK).games_total == 1
 
 
-@pytest.mark.slow
 def test_busy_rollback_writer_is_stalled_briefly_or_not_at_all(helper: SnapshotHelper, source: Path) -> None:
     with closing(sqlite3.connect(source)) as database:
         database.execute("PRAGMA synchronous=OFF")
@@ -356,7 +356,6 @@ def test_an_existing_file_is_never_overwritten(helper: SnapshotHelper, source: P
     assert target.read_text() == "a user's"
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     shutil.which("setpriv") is None or os.geteuid() != 0, reason="needs root to become nobody"
 )

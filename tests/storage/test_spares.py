@@ -20,6 +20,8 @@ from ringgossip.storage.files import disk
 from ringgossip.storage.index import tables
 from ringgossip.storage.store import Store
 
+pytestmark = pytest.mark.slow
+
 CHUNK = 64 * 1024
 SIZE = 8 * MIB + 5000
 FIRST = content(SIZE)
@@ -167,7 +169,6 @@ def test_reader_keeps_seeing_the_version_it_opened(
     close()
 
 
-@pytest.mark.slow
 @linux
 def test_reader_that_moves_between_versions_costs_one_more_file(receiver: Receiver) -> None:
     data, path, inodes = FIRST, receiver.store.path_of(receiver.held[0]), set[int]()

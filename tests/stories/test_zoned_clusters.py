@@ -12,6 +12,8 @@ from ringgossip.simulation.faults.builtin import Crash
 from ringgossip.simulation.stories.running import Run
 from ringgossip.simulation.stories.schema import story_of
 
+pytestmark = pytest.mark.slow
+
 THREE_ZONES = Path(__file__).parents[2] / "simulations" / "three_zones.yaml"
 MB = 1_000_000
 UNREFERRED = "128 KiB"  # Holders never redirect such chunks, so only the receivers can avoid crossings.
@@ -47,7 +49,6 @@ def crossed(found: Run) -> float:
 # --- crossing once ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_model_crosses_into_each_zone_once_and_survives_its_busiest_importer() -> None:
     story = read_story(THREE_ZONES)
     zoned = run_story(story, 1)
@@ -69,7 +70,6 @@ def test_model_crosses_into_each_zone_once_and_survives_its_busiest_importer() -
     assert crossed(killed) <= 350 * MB
 
 
-@pytest.mark.slow
 def test_small_artifacts_cross_once_although_slots_are_few() -> None:
     bursts = [publish(100_000, name=f"{burst}-{{n}}", every=0.1, until=5.95) for burst in "abcd"]
     found = run([peer("eu", "eu", count=3, max_concurrent=2)], bursts)
@@ -77,7 +77,6 @@ def test_small_artifacts_cross_once_although_slots_are_few() -> None:
     assert crossed(found) == 40 * 100_000
 
 
-@pytest.mark.slow
 def test_long_backlog_is_no_reason_to_give_up_on_importers() -> None:
     bursts = [publish(200_000, name=f"{burst}-{{n}}", every=0.1, until=5.95) for burst in "abcdefghijkl"]
     network = {"carrier": "fluid", "latency": {"regions": {"near": 0.001, "far": 0.2}}}
@@ -94,7 +93,6 @@ def test_changed_chunks_cross_once() -> None:
     assert crossed(found) <= 1.1 * found.measures["useful_bytes"] / 3
 
 
-@pytest.mark.slow
 def test_neighbours_that_ask_for_a_large_artifact_together_share_its_import() -> None:
     peers = [peer("near", "us"), peer("spot", "eu", count=3, want=[], ephemeral=True)]
     wait = {"wait": {"by": {"zone": "eu"}, "name": "best.pth", "at": 10}}
