@@ -372,6 +372,14 @@ def test_pledge_from_before_its_expiry_does_not_keep_a_checkpoint_that_is_set_as
     assert node.guard.claims(record, 1.0) == Claim.SET_ASIDE | Claim.NEWEST
 
 
+def test_last_checkpoint_is_reported_unless_a_successor_is_listed(node):
+    node.m.expiry.check(last_of_series(node), 0.0)
+    node.m.expiry.wake(1.0)
+    assert [found.code for found in node.m.expiry.problems(1.0)] == ["left_behind"]
+    node.know("b", series=SERIES)
+    assert not node.m.expiry.problems(1.0)
+
+
 def test_history_follows_each_new_version(node):
     first = history(node)
     assert node.guard.claims(first, 0.0) == Claim.HISTORY

@@ -337,7 +337,7 @@ async def test_node_that_missed_the_full_successor_reports_what_it_keeps(
         return [found["text"] for found in b.peer.status()["problems"] if found["code"] == "left_behind"]
 
     assert (b.work / "models/step-1/ema.json").exists()
-    assert notes() == ["deleted checkpoints stay here, as the later ones lack some of their files: step-1/"]
+    assert notes() == ["deleted checkpoints stay here, as no later one has all their files: step-1/"]
     await b.peer.gc(force=True)
     await until_quiet()
     assert not (b.work / "models/step-1").exists() and notes() == []

@@ -144,17 +144,27 @@ class Expiry:
 
     def problems(self, now: float) -> list[Problem]:
         """Return what stays although its lifetime has passed, and why."""
-        return self._blocked_by_clock(now) + self._fuller_checkpoints()
+        return self._blocked_by_clock(now) + self._without_successor()
 
-    def _fuller_checkpoints(self) -> list[Problem]:
-        """Only this node can report them: for their author, a successor that we have missed ended them."""
+    def _without_successor(self) -> list[Problem]:
+        """Report the expired checkpoints that stay here, unless a successor is on its way.
+
+        Only this node can: for their author, a successor that we have missed ended them. Or they were pinned
+        here while the user ended the whole run.
+        """
         kept = dict.fromkeys(record for records in self._kept_series.values() for record in records)
-        fuller = filter(self._last_checkpoints.has_thinner_successor, filter(self._inventory.holds, kept))
-        if not (names := sorted({record.name for record in fuller})):
-            return []
-        text = (
-            f"deleted checkpoints stay here, as the later ones lack some of their files: {names_text(names)}"
+        held = list(filter(self._inventory.holds, kept))
+        kinds = dict.fromkeys(record.kind for record in held)
+        listed = (record for kind in kinds for record in self._catalog.listed(kind))
+        going_on = {series for record in listed for series in all_series(record)}
+        stuck = (
+            record
+            for record in held
+            if going_on.isdisjoint(all_series(record)) or self._last_checkpoints.has_thinner_successor(record)
         )
+        if not (names := sorted({record.name for record in stuck})):
+            return []
+        text = f"deleted checkpoints stay here, as no later one has all their files: {names_text(names)}"
         remedy = "`ringgossip gc --force` deletes them, and all else that has ended; try it with --dry-run"
         return [problem("left_behind", text, remedy)]
 
