@@ -263,21 +263,26 @@ def test_uploads_show_receiver_and_rate(
 ) -> None:
     alice, bob = pair
     path = tmp_path / "sent.pth"
-    path.write_bytes(os.urandom(64_000_000))
-    alice.client.publish("models", path)
-    # Stop the receiver, so that the upload stays in progress.
-    until(lambda: any(entry["bytes_per_second"] > 0 for entry in alice.client.uploads()))
-    bob.send(signal.SIGSTOP)
-    try:
-        [upload] = as_json(capsys, "transfers", "--data", alice.data)["uploads"]
-        assert (upload["to"], upload["artifacts"]) == ("bob", ["models/alice/sent.pth"])
-        assert upload["bytes_per_second"] > 0
-        lines = as_text(capsys, "transfers", "--data", alice.data).splitlines()
-        assert lines[:2] == ["Nothing is being received.", ""]
-        assert re.fullmatch(r"models/alice/sent\.pth +[\d.]+ MB/s  bob", lines[3])
-    finally:
-        bob.send(signal.SIGCONT)
-    bob.client.wait_for("models", "sent.pth", timeout=TIMEOUT)
+    for _ in range(5):  # On a busy machine, the upload may end although its receiver is being stopped.
+        path.write_bytes(os.urandom(64_000_000))
+        alice.client.publish("models", path)
+        # Stop the receiver, so that the upload stays in progress.
+        until(lambda: any(entry["bytes_per_second"] > 0 for entry in alice.client.uploads()))
+        bob.send(signal.SIGSTOP)
+        try:
+            uploads = as_json(capsys, "transfers", "--data", alice.data)["uploads"]
+            lines = as_text(capsys, "transfers", "--data", alice.data).splitlines()
+            was_in_progress = bool(alice.client.uploads())
+        finally:
+            bob.send(signal.SIGCONT)
+        bob.client.wait_for("models", "sent.pth", timeout=TIMEOUT)
+        if was_in_progress:
+            break
+    [upload] = uploads
+    assert (upload["to"], upload["artifacts"]) == ("bob", ["models/alice/sent.pth"])
+    assert upload["bytes_per_second"] > 0
+    assert lines[:2] == ["Nothing is being received.", ""]
+    assert re.fullmatch(r"models/alice/sent\.pth +[\d.]+ MB/s  bob", lines[3])
     until(lambda: not alice.client.uploads())
 
 
