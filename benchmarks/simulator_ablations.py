@@ -25,6 +25,7 @@ from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
+from ringgossip.protocol.upload.referrals import Referrals
 from ringgossip.simulation import PeerSpec, Weather, World, read_story, run_story
 from ringgossip.simulation.net.network import Constant
 
@@ -87,7 +88,7 @@ def mechanisms(quick: bool) -> list[Mechanism]:
     return [
         Mechanism("hedged requests", large, patch.object(RequestScheduler, "_hedge", lambda *_: [])),
         Mechanism("upload limit", large, patch.object(ConcurrencyLimit, "allows", lambda *_: True)),
-        Mechanism("referrals", small, patch.object(Rules, "refers", lambda *_: False)),
+        Mechanism("referrals", small, patch.object(Referrals, "refer", lambda *_: ([], []))),
         Mechanism("zones", zones, patch.multiple(Rules, **no_zone)),
         Mechanism("batching under lag", busy, patch.object(Lag, "slack", zero)),
         Mechanism("longer probes under lag", suspicions, patch.object(Lag, "allowance", zero), seeds=24),
