@@ -161,10 +161,13 @@ class Verbs:
         to: int,
         *,
         origin: str | None = None,
+        save: bool = False,
         copies: int = 0,
         timeout: Seconds = 60.0,
     ) -> Receipt:
         """Republish the content of version `to` as the next version; wait for `copies` as `publish` does.
+
+        With `save`, all files that a mirror sent together with that version go back too.
 
         Raises `UsageError` if several authors have a version `to` and `origin` is not given.
         Raises `OperationFailed` if no live member holds that version, or this node may not publish the name.

@@ -18,8 +18,8 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, Backend, Listed, Missing, listing, prefetched
 from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.joint_saves import partners_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import partners_of
 from ringgossip.content.shards import index_of, save_of, shard_count, shard_names
 from ringgossip.errors import OperationFailed, PeerMisbehaved
 from ringgossip.kinds import KINDS

@@ -55,6 +55,7 @@ PARTS = {
         "python": "the client and the embedded peer: methods, events and errors",
         "problems": "problem codes, log lines and the answers of explain",
         "kinds": "what is checked in each kind; names, metadata and custom kinds",
+        "mirrors": "the rules of a mirror: when a save leaves, and when a deletion spreads",
         "rules": "the exact rules of shared and delivered folders",
         "sqlite": "the exact rules of live and collected databases",
         "lifetimes": "the exact rules of expiry, rollback, offload, keep, stop and drain",

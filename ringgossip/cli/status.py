@@ -104,6 +104,21 @@ def _text(status: Mapping[str, Any], everything: bool = False) -> str:
     return "\n\n".join(filter(None, parts))
 
 
+def _saves(mirror: Mapping[str, Any], *, is_named: bool) -> Iterator[tuple[str, list[str]]]:
+    """Yield the summary lines of one mirror."""
+
+    def files(save: Mapping[str, Any]) -> str:
+        more = f" and {save['files'] - 1:,} more" if save["files"] > 1 else ""
+        return printable(f"{mirror['folder']}/" * is_named + save["names"][0] + more)
+
+    if last := mirror["last"]:
+        holders = f"on {names_text(last['holders'])}" if last["holders"] else "not whole on any other node"
+        age = f"{_number('age_seconds', last['age_seconds'])} ago"
+        yield "last save", [files(last), bytes_text(last["size"]), age, holders]
+    if waiting := mirror["waiting"]:
+        yield "next save", [files(waiting), printable(f"waits because {waiting['reason']}")]
+
+
 def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     """Yield the label and the phrases of each summary line. Empty phrases and lines are not printed."""
     values = dict(_flat(status))
@@ -122,6 +137,8 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("up {}", "uptime_seconds"),
     ]  # fmt: skip
     yield "folders", [folders_text(status["folders"])] if "folders" in status else []
+    for mirror in status.get("saves", ()):
+        yield from _saves(mirror, is_named=len(status["saves"]) > 1)
     yield "members", [phrase(f"{{}} {state}", f"members {state}") for state in status.get("members", ())]
     yield "artifacts", [
         phrase("{} in the cluster", "sync artifacts", always=True),

@@ -161,17 +161,22 @@ class ShareFolder:
 
     @property
     def mirrors_models(self) -> bool:
-        """Whether checkpoints, checksum files, pointers and shards are recognised without any setting."""
+        """Whether checkpoint folders and checksum files are recognised without any setting."""
         return self.mirror and self.kind == "models" and not (self.as_ or self.after)
 
     @property
+    def sends_saves(self) -> bool:
+        """Whether the files that a program changes together are published together."""
+        return self.mirror and not (self.as_ or self.after)
+
+    @property
     def finishes_early(self) -> bool:
-        """Whether a whole zip or safetensors file may skip the settle time."""
+        """Whether a complete save, or a whole zip or safetensors file, may skip the settle time."""
         if self.settle_seconds is not _DEFAULT_SETTLE:
             return False  # The user knows how long the writer pauses.
         if self.sidecars or self.after or self.folders is True:
             return False  # Other files say when a save is finished.
-        return self.kind in ("models", "npz")  # Only these kinds verify such files.
+        return self.sends_saves or self.kind in ("models", "npz")  # Only these kinds verify such files.
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""

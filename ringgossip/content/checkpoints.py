@@ -32,7 +32,7 @@ _LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
 _RANK: Final = re.compile(r"rank[-_=]?\d+", re.IGNORECASE)
 _RANK_OF_JOB: Final = re.compile(rf"{_RANK.pattern}|__\d+_\d+\.distcp$", re.IGNORECASE)
-_RANK_FOLDER: Final = re.compile(r"(?<![^/])([mtpd]p_)?rank[-_=]?\d[\d_]*(?![^/])", re.IGNORECASE)
+_OPTIMIZER: Final = re.compile(r"(?<![a-z])(optim(i[sz]ers?)?(?![a-z])|opt[-_]?state|opt\.)", re.IGNORECASE)
 _MEMBER: Final = re.compile(
     r"(?<![a-z\d])(?:(?:shard|fold|seed|player|agent|worker|expert)[-_=]?\d{1,3}|\dp)(?![a-z\d])",
     re.IGNORECASE,
@@ -105,9 +105,13 @@ def names_a_rank(name: str) -> bool:
     return _RANK_OF_JOB.search(name) is not None
 
 
-def folder_of_any_rank(folder: str) -> str:
-    """Return what the folders of a job's ranks share: `last/*` for `last/rank1`. `lora_rank8` stays."""
-    return _RANK_FOLDER.sub("*", folder)
+def optimizer_stem(name: str) -> str | None:
+    """Return how the files of an optimizer's save begin: `hex` for `hex_optimizer.pt`; else None."""
+    file = name.rpartition("/")[2]
+    if file.endswith(".distcp") or names_a_rank(file):
+        return ""  # Any shard of a distributed checkpoint may hold that state.
+    found = _OPTIMIZER.search(file)
+    return None if found is None else file[: found.start()].rstrip("-_.")
 
 
 def step_of_job(name: str) -> str:

@@ -12,6 +12,7 @@ from ringgossip.content.record import Record, Scalar
 
 # Holders keep this many versions, so that one whose downloads lag still has the pointer to what it holds.
 KEPT_VERSIONS: Final = 32
+MAX_POINTER_BYTES: Final = 1024  # A small file that is overwritten beside a new name may be one too.
 
 # Metadata of a folder that its author has as a symlink, such as `last -> checkpoint-500`.
 IS_SYMLINK: Final = "source_is_symlink"

@@ -146,13 +146,13 @@ class Life(NamedTuple):
     # Marks a routine version (`protocol/routine/`), and names the last one that was not.
     anchor: int = 0
     parts: bytes = b""  # of a checkpoint folder that a scan found: `content/parts.py`
-    # In a mirror's withdrawal: this many characters of the name are a folder whose files end together.
+    # In a withdrawal of 0.6.0: this many characters of the name are a folder whose files end together.
     folder_length: int = 0
     has_offloaded_games: bool = False  # in this epoch or an earlier one; `retire --gone-for` spares them
     # All `Deletion`s from a database so far (`content/descent.py`): their sum, and their highest `since`.
     deleted_games: int = 0
     deleted_since: int = 0
-    partners: bytes = b""  # the files that were overwritten together with this one: `content/joint_saves.py`
+    partners: bytes = b""  # the other files of its save; in an end, its successors: `content/saves.py`
     # The version that an older file replaced, and when: `protocol/catalog/going_back.py`.
     went_back_from: int = 0
     went_back_at: int = 0

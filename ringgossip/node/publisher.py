@@ -5,7 +5,7 @@ message, which are most of the cost for tiny files. One failing file does not fa
 """
 
 import shlex
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -17,20 +17,21 @@ import trio
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
 from ringgossip.collecting.reading import FOLDER
-from ringgossip.content.joint_saves import pack_partners
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
+from ringgossip.content.saves import SavedFile
+from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.saves import Expectation, check_save
-from ringgossip.protocol.catalog.rollback import was_rolled_back
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading, Unfinished
+from ringgossip.protocol.sharing.statements import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.publishing import Prepared, Progress
 
@@ -65,7 +66,9 @@ class Publication:
     size: int | None = None
     reading: Reading = AS_IT_IS
     expected: Expectation | None = None  # Refuse the remains of an interrupted save.
-    is_joint: bool = False  # Its batch is one save (`content/joint_saves.py`): sign all of it, or nothing.
+    # Set if its batch is one save, of which all is signed or nothing: the files of it that have left before.
+    earlier: Collection[str] | None = None
+    left_at: float | None = None  # All files of a save get one time, also if they are in several batches.
     # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
     # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
@@ -106,14 +109,17 @@ class Publisher:
             found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
             prepared = {place: one for place, one in found.items() if isinstance(one, Prepared)}
             await self._wait_for_predecessors(batch, read)
-            is_joint = any(publication.is_joint for publication in batch)
-            if is_joint and len(prepared) < len(batch):
+            is_save = batch[0].earlier is not None
+            if is_save and len(prepared) < len(batch):
                 self._discard(read)
                 found |= dict.fromkeys(prepared, Unfinished("another file of its save cannot be published"))
                 return list(found.values())
-            save = list(filter(self._is_new_content, prepared.values())) if is_joint else []
-            save.sort(key=lambda file: -file.size)
-            questions = [(partial(self._sign, file, batch[at], save), file) for at, file in prepared.items()]
+            stated = self._statements(batch, list(prepared.values()))
+            at = trio.current_time() if is_save else None
+            questions = [
+                (partial(self._sign, file, batch[place], stated.get(file.name, NO_STATEMENT), at), file)
+                for place, file in prepared.items()
+            ]
             for place, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
                 found[place] = self._outcome(prepared[place], answer)
             return list(found.values())
@@ -244,9 +250,10 @@ class Publisher:
         if not self._is_listed(key.kind, key.name):  # Only a new or revived name can introduce a conflict.
             held.enter_context(self._names.claim(what.kind, what.name))
         before = core.query.visible(key)
-        return partial(self._prepare, what, before is not None and not core.query.is_pulled(before.root))
+        recycle = before is not None and not core.query.is_pulled(before.root)
+        return partial(self._prepare, what, recycle, core.query.all_members_take_empty_models())
 
-    def _prepare(self, what: Publication, recycle: bool) -> Prepared:
+    def _prepare(self, what: Publication, recycle: bool, may_be_empty: bool) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
         if what.is_temporary:
             return store.take_over(kind, what.source, name, what.metadata)
@@ -263,6 +270,10 @@ class Publisher:
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
             raise OperationFailed(f"{what.source} changed while it was read")
+        if kind == "models" and not (prepared.size or may_be_empty):
+            store.discard(prepared)
+            reason = "it is empty, which some members refuse: upgrade them to 0.7.0"
+            raise Postponed(f"{what.source} was not published: {reason}", reason)
         return replace(prepared, parts=parts) if parts else prepared
 
     def _takeover_remedy(self, what: Publication, before: str) -> str:
@@ -282,23 +293,35 @@ class Publisher:
                 return "that file is newer; touch this one to replace it"
         return ""
 
-    def _is_new_content(self, file: Prepared) -> bool:
-        """Return whether a scanned file gets a new version. Readers would wait in vain for any other."""
+    def _statements(self, batch: Sequence[Publication], files: list[Prepared]) -> Mapping[str, Statement]:
+        """Return what the records of a save state. A lone shard index goes on naming its shards."""
+        first = batch[0]
+        is_lone_index = first.inside is not None and len(batch) == 1 and first.name.endswith(INDEXES)
+        if first.earlier is None and not is_lone_index:
+            return {}
         core = self._engine.core
-        known = core.query.record(ArtifactKey(file.kind, core.name, file.name))
-        return known is None or not (known.root == file.root or was_rolled_back(known, file.root))
+        may_be_older = set()
+        for what, file in zip(batch, files):
+            known = core.query.latest(file.kind, file.name) if what.preexisting else None
+            if known is not None and (known.origin != core.name or known.life.modified_ns > file.modified_ns):
+                may_be_older.add(file.name)
+        saved = [SavedFile(file.name, file.root, file.size) for file in files]
+        return SaveStatements(core, first.kind).of(saved, first.earlier or (), may_be_older)
 
     def _sign(
-        self, one: Prepared, what: Publication, save: list[Prepared], ticket: int, now: float
+        self, one: Prepared, what: Publication, stated: Statement, at: float | None, ticket: int, now: float
     ) -> list[Effect]:
-        content = (one.size, one.chunk_size, one.root, one.metadata)
-        life = Life(modified_ns=one.modified_ns, versions=what.versions or 1, lifetime=what.lifetime)
+        content = (one.size, one.chunk_size, one.root, {**one.metadata, **stated.label})
+        at = what.left_at if at is None else at
+        versions = what.versions or stated.versions or 1
+        life = Life(modified_ns=one.modified_ns, versions=versions, lifetime=what.lifetime)
         life = life._replace(
+            published_at=0 if at is None else int(1000 * self._engine.core.query.wall(at)),
             preexisting=what.preexisting,
             one_version=what.versions == 1,
             offloaded=what.offloaded,
             parts=one.parts,
-            partners=pack_partners((file.name, file.root) for file in save if file is not one),
+            partners=stated.partners,
         )
         # Also if a command publishes the file, as it does to override a refusal.
         shared = (share.folder / one.name for share in self._engine.config.share if share.kind == one.kind)
@@ -306,7 +329,7 @@ class Publisher:
         mirrors = (share for share in self._engine.config.share if share.mirror and share.kind == one.kind)
         if not what.offloaded and any(what.source == share.folder / one.name for share in mirrors):
             life = life._replace(series=mirror_series(one.kind, one.name))
-        draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
+        draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive or stated.revives, life=life)
         draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
         draft = replace(draft, scanned=what.inside is not None and not what.revive, deletion=one.deletion)
         draft = replace(draft, is_undated=what.is_undated, follows_ns=what.follows_ns)

@@ -186,6 +186,7 @@ class Monitor:
             "memory": {"receiving_bytes": engine.receiving.used, "sending_bytes": engine.sending.used},
             "folders": folders_to_json(self.config),
             "shared": self.skipped.shape(),
+            "saves": self._shares.saves_to_json(now),
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
             "stored": stored._asdict(),

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.checkpoints import last_file
-from ringgossip.content.order import is_older
+from ringgossip.content.order import is_older, template
 from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import index_of
@@ -23,9 +23,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
 from ringgossip.protocol.catalog.pointing import first_usable
-from ringgossip.protocol.delivering_jointly import JointSaves
-from ringgossip.protocol.delivering_shards import Shards
-from ringgossip.protocol.delivering_versions import FolderVersions, Swap
+from ringgossip.protocol.delivering_saves import SaveDeliveries, Swap
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 
@@ -78,9 +76,7 @@ class Planner:
         self.held: set[Slot] = set()  # those that keep an earlier version, for a pointer or a torn save
         self.may_have_older: dict[Slot, None] = {}  # slots for which `searches` is to ask other nodes
         self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
-        versions = FolderVersions(query=query, folder=self)
-        self._shards = Shards(query=query, versions=versions)
-        self._joint = JointSaves(query=query, versions=versions)
+        self._saves = SaveDeliveries(self)
         self._behind_bundle: dict[Slot, Record] = {}  # versions whose listed sidecars are of a later one
         self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
         # Renamed files that await their new name: by root, and games by author.
@@ -116,6 +112,14 @@ class Planner:
                 *(content.root for content in entry.contents if entry.signature),
             ]
         return any(known.startswith(root) for known in roots)
+
+    def has_like(self, slot: Slot) -> bool:
+        """Return whether a slot, or one whose path differs only in numbers or ids, holds a delivery."""
+        pattern = template(slot.path)
+        delivered = (
+            path for path, entry in list(self.entries.items()) if entry.contents and not entry.is_away
+        )
+        return pattern in map(template, delivered)
 
     def since(self, slot: Slot) -> float:
         """Return the Unix time at which a slot's rule first applied, also in an earlier run; else inf."""
@@ -154,10 +158,15 @@ class Planner:
     # --- inputs -----------------------------------------------------------------------------------
 
     def mark(self, slot: Slot | None) -> None:
-        """Schedule a check of a slot, if there is one."""
+        """Note that an artifact has changed, and schedule a check of its slot, if there is one."""
+        self._saves.changed()
         if slot is not None:
-            self.dirty[slot] = None
-            self._wake()
+            self.schedule(slot)
+
+    def schedule(self, slot: Slot) -> None:
+        """Schedule a check of a slot for the sake of another."""
+        self.dirty[slot] = None
+        self._wake()
 
     def all_keys(self) -> list[ArtifactKey]:
         """Return what may need a check. An ended record may be archived before its delivery is removed."""
@@ -167,15 +176,13 @@ class Planner:
         ]
 
     def check_authors(self, now: float) -> None:
-        """Mark the contested slots of which an author has left or returned, and shards that may go on."""
+        """Mark the contested slots of which an author has left or returned, and saves that may go on."""
         authors = {author for authors in self._contested.values() for author in authors}
         living = {author: self.query.is_living(author, now) for author in authors}
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
-        self._shards.check_all(now)
-        self.may_have_older |= dict.fromkeys(self._shards.to_search(now))
-        self._joint.check_all(now)
-        self.may_have_older |= dict.fromkeys(self._joint.to_search(now))
+        self._saves.check_all(now)
+        self.may_have_older |= dict.fromkeys(self._saves.to_search(now))
         for slot, rivals in self._contested.items():
             if not changed.isdisjoint(rivals):
                 self.mark(slot)
@@ -186,12 +193,12 @@ class Planner:
         """Take a dirty slot; return its rule, or None if a reload has left it without one."""
         del self.dirty[slot]
         self.held.discard(slot)
-        self._joint.forget(slot)
         self._contested.pop(slot, None)
         self.notes.pop(slot.path, None)
         if (rule := self.rule_for(slot)) is not None and bool(slot.origin) == rule.is_by_node:
             return rule
         self._awaiting.pop(slot, None)
+        self._saves.forget(slot)
         return None
 
     def decide(
@@ -199,18 +206,21 @@ class Planner:
     ) -> PutVersion | Otherwise:
         """Return what to do at a slot's path. Of `Otherwise`, only `REMOVE` and `LATER` need any action."""
         if self._model_of_checksum(slot) is not None:
+            self._saves.forget(slot)
             return Otherwise.LEAVE
         entry = self.entry(slot)
         was_behind = self._behind_bundle.pop(slot, None)
         since = self._bare_since.pop(slot, now)
         chosen = self._choose(slot, rule, entry, now)
+        # An inbox keeps no earlier save.
+        is_of_a_save = isinstance(chosen, Record) and not rule.once and self._saves.is_of_a_save(chosen, now)
+        if not is_of_a_save:
+            self._saves.forget(slot)
         if not isinstance(chosen, Record):
             if chosen is Otherwise.REMOVE or (entry and entry.is_away):
                 self.users.pop(slot.path, None)
             return chosen
-        is_joint = bool(chosen.life.partners) and not rule.once  # An inbox keeps no earlier save.
-        in_step = self._in_step_with_partners if is_joint else self._in_step_with_shards
-        record, swap = in_step(slot, chosen, now)
+        record, swap = self._in_step(slot, chosen, now) if is_of_a_save else (chosen, Swap())
         # If a shard or a target seemed to be missing during each check, its dependants would wake it forever.
         if self.users.get(slot.path) != record:
             self.users.pop(slot.path, None)
@@ -230,9 +240,11 @@ class Planner:
                 is_coming = belongs_to(newest, record) or (entry is None and slot in self._behind_bundle)
                 due = since + (_BUNDLE_SECONDS if is_coming else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
-        is_bound = bundle or target_of(record) or self._pointers_to(slot) or self._shards.has_index(slot)
-        links = may_link(rule, mirrored) or (mirrored and self._stays_a_link(record, rule))
-        return PutVersion(record, bundle, links and not (is_bound or is_joint), due, swap)
+        is_bound = bundle or target_of(record) or self._pointers_to(slot)
+        is_overwritten = record.sequence > record.life.since + 1 or index_of(record.name) is not None
+        links = may_link(rule, mirrored) and not (is_of_a_save and is_overwritten)
+        links = links or (mirrored and self._stays_a_link(record, rule))
+        return PutVersion(record, bundle, links and not is_bound, due, swap)
 
     def _stays_a_link(self, record: Record, rule: DeliverRule) -> bool:
         """Return whether this is a link that a trainer will move. `ln -sfn` cannot replace a folder."""
@@ -252,21 +264,13 @@ class Planner:
             for twin in twins
         )
 
-    def _in_step_with_partners(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
-        joint = self._joint.choose(slot, chosen, now)
-        if joint.note:
-            self.notes[slot.path] = joint.note
-        if joint.is_torn:
+    def _in_step(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
+        decision = self._saves.choose(slot, chosen, now)
+        if decision.note:
+            self.notes[slot.path] = decision.note
+        if decision.is_torn:
             self.held.add(slot)
-        return joint.record, joint.swap
-
-    def _in_step_with_shards(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
-        record, swap = self._shards.choose(slot, chosen, now)
-        if record != chosen and self._shards.is_behind(slot):
-            self.held.add(slot)
-        if record is None or slot in self.held:
-            self.notes[slot.path] = f"waits for all shards of one save, which ends with {index_of(slot.name)}"
-        return record, swap
+        return decision.record, decision.swap
 
     def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | Otherwise:
         """Return the catalog's choice, amended by the pointers and renames in the delivery folders."""
@@ -285,8 +289,6 @@ class Planner:
         # A program follows a pointer by name, also to the content of another author.
         pointers = to_content if slot.origin else to_name
         if chosen is Otherwise.REMOVE and pointers and not entry.is_link:
-            return Otherwise.HELD
-        if chosen is Otherwise.REMOVE and self._shards.outlives_its_name(slot, now):
             return Otherwise.HELD
         if chosen is Otherwise.REMOVE and self._may_be_last_model(entry):
             return Otherwise.LEAVE  # The sweep comes back to it.
@@ -359,7 +361,9 @@ class Planner:
     def checked(self, slot: Slot, before: Entry | None, now: float) -> None:
         """Mark what depends on a slot that had the entry `before`, and warn of rivals that it leaves out."""
         self._follow_pointers(slot, before)
-        self._shards.checked(slot, now)
+        after = self.entry(slot)
+        if after is not None and (before is None or after.contents != before.contents):
+            self._saves.placed(slot, after.key, now)
         self._mark_checksums(slot, before)
         if len(rivals := self.query.rivals(slot)) < 2:
             return
@@ -422,15 +426,13 @@ class Planner:
                 self.mark(slot)
 
     def searches(self) -> dict[Slot, VersionsRequest]:
-        """Take the due searches for versions that this node has missed: of pointers, sidecars or shards."""
+        """Take the due searches for versions that this node has missed: of pointers, sidecars or saves."""
         found = {}
         for slot in self.may_have_older:
             if slot in self._behind_bundle:
                 bundle = bundle_key(self._behind_bundle[slot].key)
                 found[slot] = VersionsRequest(bundle.kind, bundle.name, bundle.origin)
-            elif (
-                self._shards.is_sought(slot) or self._joint.is_sought(slot) or self._has_earlier_pointer(slot)
-            ):
+            elif self._saves.is_sought(slot) or self._has_earlier_pointer(slot):
                 found[slot] = VersionsRequest(slot.kind, slot.name, slot.origin or None)
         self.may_have_older = {}
         return found
@@ -438,17 +440,17 @@ class Planner:
     def _has_earlier_pointer(self, slot: Slot) -> bool:
         return slot in self._awaiting and [rival.sequence for rival in self.query.rivals(slot)] != [1]
 
-    def older_version(self, slot: Slot, found: Iterable[tuple[Record, object]]) -> WaitRequest | None:
+    def older_version(
+        self, slot: Slot, found: Iterable[tuple[Record, object]], now: float
+    ) -> WaitRequest | None:
         """Return the request for the newest version that a search found, of those that fit what is here."""
         versions = [version for version, _ in found]
         if slot in self._behind_bundle:
             record = next(
                 (bundle for bundle in versions if belongs_to(bundle, self._behind_bundle[slot])), None
             )
-        elif self._joint.is_sought(slot):
-            record = self._joint.to_fetch(slot)
-        elif index_of(slot.name) is not None:
-            record = self._shards.to_fetch(slot)
+        elif self._saves.is_sought(slot):
+            record = self._saves.to_fetch(slot, now)
         else:
             entry = self.entry(slot)
             later = (version for version in versions if entry is None or is_older(entry, version))

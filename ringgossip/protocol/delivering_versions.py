@@ -1,86 +1,140 @@
-"""Look up the versions that a delivery folder has or can get, for files that must change together."""
+"""The versions that one delivery folder has, or can get, of the files that one author has saved."""
 
-from typing import NamedTuple, Protocol
+from collections.abc import Callable
+from functools import cached_property
+from typing import Protocol
 
-from ringgossip.config.settings import DeliverRule
-from ringgossip.content.record import Record
+from ringgossip.content.order import is_older
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import Partners, WholeSaves, partners_of
+from ringgossip.content.shards import index_of, partners_by_index
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer.queries import Queries
 
 
-class _Folder(Protocol):
+class Folder(Protocol):
     """What these lookups and their callers need of a `Planner`."""
 
-    def rule_for(self, name: Slot) -> DeliverRule | None: ...
+    query: Queries
+
+    def slot_of(self, key: ArtifactKey) -> Slot | None: ...
 
     def entry(self, slot: Slot) -> Entry | None: ...
 
     def has(self, slot: Slot, root: str) -> bool: ...
 
+    def has_like(self, slot: Slot) -> bool: ...
+
     def stays_away(self, slot: Slot, record: Record) -> bool: ...
 
-    def mark(self, slot: Slot) -> None: ...
-
-
-class Swap(NamedTuple):
-    """Files that are delivered in one batch."""
-
-    slots: tuple[Slot, ...] = ()
-    index_path: str = ""  # removed once they are staged
+    def schedule(self, slot: Slot) -> None: ...
 
 
 class FolderVersions:
-    """The versions of the slots of one folder."""
+    """It remembers what it has looked up, so make a new one when the catalog or the copies have changed."""
 
-    def __init__(self, *, query: Queries, folder: _Folder) -> None:
-        self._query = query
-        self.folder = folder
+    def __init__(self, folder: Folder, kind: str, origin: str, now: float) -> None:
+        self._folder = folder
+        self._query = folder.query
+        self._like = ArtifactKey(kind, origin, "")
+        self._now = now
 
-    def obtainable(self, slot: Slot) -> list[Record]:
-        """Return the versions that living nodes or the bucket are known to hold, the latest first."""
-        return [record for record, _ in self._query.obtainable(slot)]
+    @cached_property
+    def here(self) -> WholeSaves:
+        """The choice among the versions on this node."""
+        return self._choice(self._here)
 
-    def held(self, slot: Slot) -> list[Record]:
-        """Return the versions on this node, the latest first."""
-        return list(filter(self._query.holds, self.obtainable(slot)))
+    @cached_property
+    def newest(self) -> WholeSaves:
+        """The choice once the downloads of what counts have ended."""
+        return self._choice(lambda slot: list(filter(None, [self._counting(slot)])))
 
-    def at_hand(self, slot: Slot, now: float) -> Record | None:
-        """Return the version that counts, unless the folder still needs its download."""
-        counting = self.counting(slot)
-        if self.folder.rule_for(slot) is None:
-            return counting
-        if counting is not None and self.folder.has(slot, counting.root.hex()):
-            return counting  # `keep:` may have evicted its replica.
-        return self.local(slot, now)
+    @cached_property
+    def obtainable(self) -> WholeSaves:
+        """The choice among the versions that living nodes or the bucket are known to hold."""
+        return self._choice(self._obtainable)
 
-    def counting(self, slot: Slot) -> Record | None:
-        """Return the latest version that a living node holds."""
-        return self._query.counting_of(self._query.rivals(slot))
+    def slot(self, name: str) -> Slot | None:
+        """Return where a file of this author is delivered; None if no rule matches it."""
+        return self._folder.slot_of(self._like._replace(name=name))
 
-    def local(self, slot: Slot, now: float) -> Record | None:
-        """Return the version that would be delivered on its own."""
-        chosen = self._query.delivery(slot, None, now)
-        return chosen if isinstance(chosen, Record) else None
+    def partners(self, record: Record) -> Partners:
+        """Return the files that a version waits for."""
+        if record.life.partners or record.withdrawn or index_of(record.name) is None or is_rollback(record):
+            return partners_of(record)
+        return partners_by_index(record, self._by_this_author)
+
+    def all_partners(self, slot: Slot) -> set[str]:
+        """Return the files that any known version of a slot waits for."""
+        return {name for record in self._obtainable(slot) for name in self.partners(record)}
+
+    def has_unpublished_partner(self, record: Record) -> bool:
+        """Return whether a partner has no record as recent as this one: its signing may have failed."""
+        known = (self._query.record(self._like._replace(name=name)) for name in self.partners(record))
+        return any(other is None or other.life.published_at < record.life.saved_at for other in known)
+
+    def is_needed(self, name: str) -> bool:
+        """Return whether other files wait for this one. Its record may be still to come."""
+        key = self._like._replace(name=name)
+        slot = self.slot(name)
+        record = self._query.record(key)
+        if slot is None or record is None:
+            return slot is not None
+        if self._query.unlisted(record):
+            return record.withdrawn and bool(record.life.partners)
+        if self._query.rivals(slot)[:1] != [record]:
+            return False  # Another author's file has that path.
+        return self.is_delivered(slot) or bool(self._query.wanting(record))
 
     def is_delivered(self, slot: Slot) -> bool:
         """Return whether a slot holds any version."""
-        entry = self.folder.entry(slot)
-        is_there = entry is not None and bool(entry.contents) and not entry.is_away
-        return is_there and self.folder.rule_for(slot) is not None
+        entry = self._folder.entry(slot)
+        return entry is not None and bool(entry.contents) and not entry.is_away
 
     def lacks(self, slot: Slot, record: Record) -> bool:
         """Return whether a version has yet to be put into a slot."""
-        entry = self.folder.entry(slot)
-        if self.folder.rule_for(slot) is None:
+        if record.withdrawn or self._folder.stays_away(slot, record):
             return False
-        if self.is_saved_here(record):
-            return False  # Our own program may have saved it over the delivery.
-        if entry is not None and entry.is_away and entry.was_taken(record):
-            return False  # Our own program has deleted it.
-        return not self.folder.has(slot, record.root.hex())
+        return not self._folder.has(slot, record.root.hex())
 
-    def is_saved_here(self, record: Record) -> bool:
-        """Return whether our own program has saved a version."""
-        return self._query.is_ours(record) and not is_rollback(record)
+    def _choice(self, versions: Callable[[Slot], list[Record]]) -> WholeSaves:
+        def of_name(name: str) -> list[Record] | None:
+            slot = self.slot(name)
+            if slot is None or not self.is_needed(name):
+                return None
+            record = self._query.record(self._like._replace(name=name))
+            if record is None or not record.withdrawn:
+                return [] if record is None else versions(slot)
+            return [record, *filter(None, [self._local(slot)])]  # We may keep it as the last of its series.
+
+        def partners(record: Record) -> Partners:
+            slot = self.slot(record.name)
+            is_in_place = (
+                slot is not None and not record.withdrawn and self._folder.has(slot, record.root.hex())
+            )
+            return {} if is_in_place else self.partners(record)
+
+        return WholeSaves(of_name, partners)
+
+    def _by_this_author(self, name: str) -> list[Record]:
+        return self._obtainable(Slot(self._like.kind, self._like.origin, name))
+
+    def _obtainable(self, slot: Slot) -> list[Record]:
+        return [record for record, _ in self._query.obtainable(slot)]
+
+    def _counting(self, slot: Slot) -> Record | None:
+        return self._query.counting_of(self._query.rivals(slot))
+
+    def _local(self, slot: Slot) -> Record | None:
+        """Return the version that would be delivered on its own."""
+        chosen = self._query.delivery(slot, None, self._now)
+        return chosen if isinstance(chosen, Record) else None
+
+    def _here(self, slot: Slot) -> list[Record]:
+        counting = self._counting(slot)
+        # `keep:` may have evicted the replica of what is in place.
+        newest = counting if counting and self._folder.has(slot, counting.root.hex()) else self._local(slot)
+        held = list(filter(self._query.holds, self._obtainable(slot)))
+        return held if newest is None else [newest, *(older for older in held if is_older(older, newest))]

@@ -189,14 +189,15 @@ async def test_slow_holder_keeps_a_folder_until_it_has_all_of_the_next(start: St
     shutil.rmtree(a.work / "models/step_1")
     await until_quiet()
     assert {found.name for found in c.peer.artifacts()} == {*full("step_2")}
-    assert {*tree(c)} == {*full("models/step_1"), "models/step_2/weights"}
+    assert {*full("models/step_1")} <= {*tree(c)}
     await trio.sleep(120)
     assert {*tree(c)} == {*full("models/step_2")}
 
 
 @on_peers()
 async def test_files_that_rotate_inside_a_numbered_folder_end_singly(run: Run) -> None:
-    await run.save("run-1/step-1", "run-1/notes")
+    await run.save("run-1/notes", size=1000, rest=70)
+    await run.save("run-1/step-1")
     await run.save("run-1/step-2", delete="run-1/step-1 run-1/notes")
     assert files(run) == {"run-1/step-2", "run-1/notes"}
 
@@ -219,28 +220,20 @@ async def test_without_a_receiver_only_the_last_whole_checkpoint_stays_open(run:
     await run.save("step-1")
     await run.b.stop(cleanly=True)
     await run.save("step-2", delete="step-1")
-    await run.save("step-3", "step-4", delete="step-2")
+    await run.save("step-3", delete="step-2")
+    await run.save("step-4")
     assert not held_open(run) and run.listed() == {"step-1", "step-3", "step-4"}
     await run.save(delete="step-3 step-4")
     assert held_open(run) == {"step-4"}
 
 
 @on_peers()
-async def test_of_names_that_differ_only_in_a_score_one_stays_open(run: Run) -> None:
+async def test_unsent_names_that_differ_only_in_a_score_free_their_space(run: Run) -> None:
     await run.save("best-0.9")
     await run.b.stop(cleanly=True)
     for score in (8, 7, 6):
         await run.save(f"best-0.{score}", delete=f"best-0.{score + 1}")
-    assert held_open(run) == {"best-0.7"} and run.listed() == {"best-0.9", "best-0.7", "best-0.6"}
-
-
-@on_peers()
-async def test_score_replaces_another_by_rotation_but_not_in_a_new_run(run: Run) -> None:
-    await run.save("best-0.3")
-    await run.save("best-0.2", delete="best-0.3")
-    await run.save(delete="best-0.2", rest=2)
-    await run.save("best-0.9")
-    assert run.delivered() == {"best-0.2", "best-0.9"}
+    assert not held_open(run) and run.listed() == {"best-0.9", "best-0.6"}
 
 
 @on_peers(bandwidth=SLOW)

@@ -1,4 +1,4 @@
-"""Files that are overwritten together with an optimizer's reach the readers as one save."""
+"""Files that are overwritten together reach the readers as one save."""
 
 from pathlib import Path
 from random import Random
@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from ringgossip.protocol import delivering_jointly
+from ringgossip.protocol import delivering_saves
 from ringgossip.protocol.policy.rules import Rules
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import LARGE, SLOW, always, write
@@ -99,18 +99,30 @@ async def test_without_any_whole_save_a_new_reader_gets_the_rest_and_a_warning(s
 
 
 @on_peers()
+async def test_last_whole_save_stays_if_a_killed_one_overwrites_an_unsent_file(run: Run) -> None:
+    await save(run.a, 1)
+    await until_quiet(REST)
+    await save(run.a, 2, STUCK)
+    await trio.sleep(8)
+    await write(run.folder, OPTIMIZER, b"")
+    await trio.sleep(200)
+    assert steps(run.b) == [1, 1] and is_incomplete(run.b)
+
+
+@on_peers()
 async def test_unrelated_models_do_not_wait_for_each_other(run: Run) -> None:
-    names = ("best/hex", "best/square_optimizer")
+    names = ("best/square", "best/hex")
     for step, size in ((1, 100), (2, STUCK)):
-        await save(run.a, step, size, names)
-        await trio.sleep(10)
+        for name, length in zip(names[::-1], (size, 100), strict=True):
+            await write(run.folder, name, bytes([step]) + Random(name).randbytes(length))
+            await trio.sleep(10)
     assert steps(run.b, names) == [2, 1]
 
 
 @on_peers()
 async def test_weights_go_ahead_of_an_optimizer_that_never_keeps_up(run: Run) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(delivering_jointly, "_MAX_LAG", 20_000)
+        patch.setattr(delivering_saves, "_MAX_LAG", 40.0)
         for step, expected in ((1, [1, 1]), (2, [1, 1]), (3, [3, 1])):
             await save(run.a, step, 100 if step == 1 else STUCK)
             await trio.sleep(30)

@@ -104,8 +104,9 @@ async def test_temporary_file_of_safetensors_is_no_model_and_no_part(run: Run) -
 
 
 @on_peers()
-async def test_drain_names_an_empty_model_but_no_empty_marker(run: Run) -> None:
-    (run.folder / "DONE").touch()
+async def test_empty_marker_arrives_but_an_empty_model_is_named_by_a_drain(run: Run) -> None:
+    await write(run, "DONE", b"")
+    assert files(run) == {"DONE"}
     await write(run, "model.pth", b"")
     assert list((await run.a.peer.drain()).unpublished) == [str(run.folder / "model.pth")]
 
@@ -177,20 +178,10 @@ def test_step_stays_whole_until_each_of_its_files_is_replaced(tmp_path, names):
 async def test_model_in_shards_and_in_one_file_replace_each_other(run: Run) -> None:
     sharded = ["model-00001-of-00002.bin", "model-00002-of-00002.bin", "model.bin.index.json"]
     await run.save("model.bin")
-    await run.save(*sharded[:2], delete="model.bin")
-    assert "model.bin" in files(run)
-    await run.save(sharded[2])
+    await run.save(*sharded, delete="model.bin")
     assert files(run) == {*sharded}
-    await run.save("model.bin", delete=" ".join(sharded), size=200)
+    await run.save("model.bin", delete=" ".join(sharded), size=400)
     assert files(run) == {"model.bin"}
-
-
-@on_peers()
-async def test_last_checkpoint_is_a_pointer(run: Run) -> None:
-    await run.save("model_1", rest=1)
-    await write(run, "last_checkpoint", b"model_1")
-    await run.save("model_2", delete="model_1")
-    assert "model_1" in files(run)
 
 
 @on_peers()

@@ -92,11 +92,11 @@ async def test_rotation_keeps_the_best_checkpoint_and_a_file_that_returns(run: R
 
 
 @on_peers()
-async def test_run_that_begins_again_ends_nothing_until_the_user_does(run: Run) -> None:
+async def test_deleting_everything_ends_nothing_until_the_user_does(run: Run) -> None:
     await run.save("v0/step-8", "v0/step-9")
     await run.save(delete="v0/step-8", rest=2)
-    await run.save("v0/step-1", "v1/step-1", "v0/other-10", delete="v0/step-9")
-    assert "v0/step-9, v0/step-8" in run.problem() and f"`ringgossip expire {run.folder}`" in run.problem()
+    await run.save(delete="v0/step-9")
+    assert "v0/step-8, v0/step-9" in run.problem() and f"`ringgossip expire {run.folder}`" in run.problem()
     assert len(list(run.b.inbox.rglob("step-[89]"))) == 2
     names = ["models/a/v0/step-8", "models/a/v0/step-9"]
     assert await run.a.peer.expire(run.folder, dry_run=True) == {"expired": [], "would_expire": names}
@@ -118,14 +118,18 @@ async def test_name_stays_until_its_successor_is_safe(run: Run) -> None:
 
 
 @on_peers()
-async def test_deletion_while_the_peer_is_down_counts_but_a_changed_match_does_not(run: Run) -> None:
+async def test_deletion_while_the_peer_is_down_counts_at_the_next_save_but_a_changed_match_does_not(
+    run: Run,
+) -> None:
     await run.save("step-1", "step-2", "step-3")
     await run.a.stop(cleanly=True)
     await run.save("step-4", delete="step-2 step-3", rest=1)
-    run.a.settings["share"] = [{"kind": "models", "mirror": True, "match": "step-[34]"}]
+    run.a.settings["share"] = [{"kind": "models", "mirror": True, "match": "step-[345]"}]
     await run.nursery.start(run.a.run)
     await trio.sleep(2 * REST)
-    assert run.delivered() == {"step-1", "step-2", "step-4"}
+    assert run.delivered() == {"step-1", "step-2", "step-3", "step-4"}  # It may be a restored folder.
+    await run.save("step-5")
+    assert run.delivered() == {"step-1", "step-2", "step-4", "step-5"}
 
 
 @on_peers()
@@ -171,20 +175,9 @@ async def test_rewritten_data_set_has_only_its_new_parts(run: Run) -> None:
     random, old = Random(1), []
     for parts in (3, 2):
         new = [f"{UUID(bytes=random.randbytes(16)).hex}-{part}.parquet" for part in range(parts)]
-        await run.save(*new, delete=" ".join(old))
+        await run.save(*new, delete=" ".join(old), size=600 // parts)
         assert {path.name for path in run.b.inbox.rglob("*.parquet")} == set(new)
         old = new
-
-
-@on_peers("files")
-async def test_old_parts_stay_while_a_new_one_is_written(run: Run) -> None:
-    await run.save("part-1")
-    await run.save("part-2", delete="part-1", rest=0)
-    for size in range(400, 4400, 400):
-        await run.save("part-3", size=size, rest=2)
-    assert run.listed() == {"part-1", "part-2", "part-3"}
-    await until_quiet(REST)
-    assert run.listed() == {"part-2", "part-3"}
 
 
 @on_peers(share=[{"kind": "models"}])
@@ -206,7 +199,7 @@ async def test_rotation_faster_than_the_link_fills_no_disk(run: Run) -> None:
 
 @on_peers()
 async def test_checkpoint_of_another_run_is_no_successor(run: Run) -> None:
-    await run.save("seed1/checkpoint-1/weights")
+    await run.save("seed1/checkpoint-1/weights", "seed2/checkpoint-1/weights")
     await run.save("seed2/checkpoint-2/weights", delete="seed1")
     assert "seed1/checkpoint-1/" in run.listed() and "seed1/checkpoint-1/" in run.problem()
 
@@ -257,7 +250,8 @@ def test_folder_that_vanishes_after_its_scan_has_no_deleted_names(tmp_path: Path
 @on_peers()
 async def test_tidying_ends_all_but_the_last_copied_step_while_the_newest_is_unsent(run: Run) -> None:
     old = ["step-1", "step-2", "part-1-0", "part-1-1"]
-    await run.save(*old)
+    await run.save(old[0])
+    await run.save(*old[1:])
     await run.b.stop(cleanly=True)
     run.b.settings["disk"] = {"floor_bytes": 2**60}
     await run.nursery.start(run.b.run)

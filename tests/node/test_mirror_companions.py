@@ -97,8 +97,6 @@ async def test_latest_waits_for_the_checkpoint_that_it_names(run: Run) -> None:
         await write(run.folder, "latest", b"iter_000000%d" % step)
         await always(lambda: read(run, "latest").decode() in {"", *run.delivered()})
     assert read(run, "latest") == b"iter_0000002"
-    pointers = [artifact for artifact in run.b.peer.artifacts() if artifact.name.startswith("latest")]
-    assert ["iter_0000002@" in pointer.metadata["after_target"] for pointer in pointers] == [True, True]
 
 
 @on_peers()

@@ -97,7 +97,7 @@ async def test_wait_and_status_warn_of_a_shard_that_missed_a_save(start: Start, 
     await until_quiet()
     assert "rank1 is older" in await warnings(a)
     assert "delivery_incomplete" not in problems(a)  # The other machine may still be saving.
-    await trio.sleep(50)
+    await trio.sleep(60)
     assert "last/rank1" in problems(a)["delivery_incomplete"]
     write(b, "last/rank1", b"its next step")
     await until_quiet()
@@ -116,7 +116,7 @@ async def prune_like_verl(trainer: Machine) -> None:
 async def test_partly_deleted_checkpoint_is_reported_until_the_rest_goes(start: Start, a, b) -> None:
     await prune_like_verl(a)
     await until_quiet()
-    assert "global_step_1/" in problems(a)["mirror_holds_back"]
+    assert "global_step_1/" in problems(a)["mirror_holds_back"] and "models/global_step_2/data" in tree(b)
     shutil.rmtree(a.work / "models/global_step_1")
     await until_quiet()
     assert "mirror_holds_back" not in problems(a) and tree(b) == tree(a)
@@ -180,9 +180,9 @@ async def test_other_network_does_not_stand_in_for_a_cut_save(run: Run) -> None:
     await run.save("net0_step1", "net1_step1")
     write(run.a, "net0_step2", bytes(200))
     await run.save("net1_step2", delete="net0_step1 net1_step1")
-    assert files(run) == {"net0_step1", "net1_step2"}
-    await run.save("net0_step3")
-    assert files(run) == {"net0_step3", "net1_step2"}
+    assert files(run) == {"net0_step1", "net1_step1"}
+    await run.save("net0_step3", "net1_step3")
+    assert files(run) == {"net0_step3", "net1_step3"}
 
 
 @on_peers()
@@ -191,10 +191,9 @@ async def test_cut_shard_keeps_all_shards_of_the_step_before(run: Run) -> None:
     await run.save(*first)
     await run.save(second[0], size=100, rest=0)
     await run.save(second[1], size=200, delete=" ".join(first))
-    # The mirror learns a rotation, and by their sizes takes shard 0 for the heir of shard 1.
     write(run.a, third[1], bytes(100))
     await run.save(third[0], size=200, delete=" ".join(second))
-    assert files(run) == {*second, third[0]}
+    assert files(run) == {*second}
     await run.save(*fourth, delete=" ".join(third))
     assert files(run) == {*fourth}
 
@@ -204,10 +203,11 @@ def test_cut_rank_holds_back_later_saves_in_the_folders_of_other_ranks(tmp_path,
     @on_peers()
     async def story(run: Run) -> None:
         other_job = "other/" + layout.format(0)
-        await run.save(layout.format(0), layout.format(1), other_job)
+        await run.save(layout.format(0), layout.format(1))
+        await run.save(other_job)
         write(run.a, layout.format(1), bytes(200))
         await trio.sleep(10)
-        await run.save(layout.format(0), other_job, size=200)
+        await run.save(layout.format(0), other_job, size=200, rest=1)
         write(run.a, layout.format(1), bytes(201))  # The job is restarted, and killed again.
         await until_quiet()
         assert sizes(run, layout.format("?")) == [100, 100]

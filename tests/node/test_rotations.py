@@ -46,24 +46,22 @@ async def test_files_that_have_replaced_each_other_do_not_end_as_one_folder(run:
 
 
 @on_peers()
-async def test_cleared_folder_is_no_rotation_even_if_the_program_goes_on(run: Run) -> None:
-    await rotate(run, ROWS[:1])
-    await run.save(delete="step3-mv.pt", rest=2)
-    await rotate(run, [("step0-gh.pt", "step1-ij.pt", "step2-kl.pt")])
-    assert run.delivered() == {"step3-mv.pt", "step2-kl.pt"}
+async def test_smaller_model_of_another_name_ends_nothing(run: Run) -> None:
+    await run.save("net-hex.pt", size=50_000)
+    await run.save("net-ring.pt", delete="net-hex.pt", size=40_000)
+    assert run.delivered() == {"net-hex.pt", "net-ring.pt"} and "net-hex.pt" in run.problem()
 
 
 @on_peers()
-async def test_one_exchange_or_a_model_of_another_size_ends_nothing(run: Run) -> None:
-    await rotate(run, [("net-hex.pt", "net-square.pt")])
-    await run.save("net-ring.pt", delete="net-square.pt", size=50_000)
-    assert run.delivered() == {"net-hex.pt", "net-square.pt", "net-ring.pt"}
-
-
-@on_peers()
-async def test_run_that_begins_again_does_not_end_the_trained_model(run: Run) -> None:
-    await rotate(run, [("net-800.pt", "net-900.pt", "net-1.pt", "net-2.pt")])
-    assert run.delivered() == {"net-900.pt", "net-2.pt"}
+async def test_run_that_begins_again_replaces_the_old_one_which_can_be_brought_back(run: Run) -> None:
+    await rotate(run, [("net-800.pt", "net-900.pt")])
+    await trio.sleep(70)
+    await run.save(delete="net-900.pt", rest=70)
+    await rotate(run, [("net-1.pt", "net-2.pt", "net-3.pt")])
+    assert run.delivered() == {"net-3.pt"}
+    await run.a.peer.rollback("models", "net-900.pt", to=1)
+    await until_quiet(REST)
+    assert run.delivered() == {"net-3.pt", "net-900.pt"}
 
 
 @on_peers()

@@ -12,7 +12,7 @@ import trio
 from ringgossip.errors import OperationFailed
 from ringgossip.node import saves
 from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.protocol.sharing.references import References
+from ringgossip.protocol.sharing.statements import SaveStatements
 from ringgossip.storage.delivery.ledger import parse_entry
 from tests.node import test_layouts as distributed
 from tests.node.test_accidents import files, full, restart, write
@@ -56,7 +56,7 @@ async def test_killed_save_does_not_replace_a_folder_without_parts(run: Run) -> 
 
 
 async def save_with_plain_index(run: Run) -> None:
-    with patch.object(References, "_save", return_value=None):
+    with patch.object(SaveStatements, "of", return_value={}):
         await save_shards(run, 100, 100)
         await until_quiet(REST)
 

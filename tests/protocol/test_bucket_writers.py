@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringgossip.content.joint_saves import pack_partners
 from ringgossip.content.record import Life, Record
+from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.protocol.bucket import uploads as uploading
 from ringgossip.protocol.core import Draft
 from ringgossip.simulation.world import World
@@ -22,7 +22,7 @@ def save(world: World, *, is_joint: bool = True) -> list[Record]:
     contents = {name: world.next_content(0, "models", name, MB) for name in NAMES}
     tickets = {name: world.new_number() for name in NAMES}
     for name, content in contents.items():
-        partners = pack_partners((other, contents[other].root) for other in NAMES if other != name)
+        partners = pack_save([SavedFile(file, contents[file].root, 1) for file in NAMES])[name]
         life = Life(partners=partners if is_joint else b"")
         draft = Draft(tickets[name], "models", name, MB, content.chunk_size, content.root, {}, life=life)
         world.submit(0, draft, content)

@@ -9,6 +9,7 @@ from ringgossip.config.bucket import Bucket
 from ringgossip.content.order import mirror_series
 from ringgossip.content.parts import parts_of
 from ringgossip.content.record import EPOCH, Life, make_record
+from ringgossip.content.saves import SavedFile, pack_save, pack_successors
 from ringgossip.content.sidecars import bundle_metadata
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas import guard
@@ -164,8 +165,10 @@ def test_file_of_an_ended_folder_stays_until_the_next_folder_is_whole(node):
     def hold(name):
         return node.hold(name, series=mirror_series("models", name))
 
-    state, *_ = map(hold, ("1/state", "1/weights", "2/state"))
-    node.count_out(state, folder_length=len("1/"))
+    state = hold("1/state")
+    successors = [SavedFile(name, bytes(32), 1) for name in ("2/state", "2/weights")]
+    node.hold("2/state", series=state.series, partners=pack_save(successors)["2/state"])
+    node.count_out(state, partners=pack_successors(state.name, successors))
     assert node.obstacle(state, Cause.EXPIRED) == Claim.LAST_OF_SERIES
     hold("2/weights")
     assert not node.obstacle(state, Cause.EXPIRED)

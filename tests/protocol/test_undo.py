@@ -119,7 +119,10 @@ def test_older_checkpoint_that_was_deleted_last_is_the_one_that_stays():
 @pytest.mark.parametrize("name", ["v0/{0}/rank-{1}", "rank{1}_step{0}.pt"])
 def test_all_shards_of_the_newest_deleted_checkpoint_stay(name):
     world = cluster()
-    shards = [save(world, name.format(step, rank)) for step in (1, 2, 3) for rank in (0, 1)]
+    shards = []
+    for step in (1, 2, 3):
+        shards += [save(world, name.format(step, rank)) for rank in (0, 1)]
+        world.run(30.0)
     rotate(world, *shards[:4])
     assert held(world) == sorted(f"{shard.name}@1" for shard in shards[2:])
 

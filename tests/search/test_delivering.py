@@ -343,8 +343,8 @@ async def test_node_that_missed_the_full_successor_reports_what_it_keeps(
     assert not (b.work / "models/step-1").exists() and notes() == []
 
 
-@on(a=SPOT, b=SPOT, c={"deliver": [MODELS]})
-async def test_shard_waits_for_an_index_that_was_lost_with_the_data_folder(start: Start, a, b, c) -> None:
+@on(a=SPOT, b={"share": SPOT["share"]}, c={"deliver": [MODELS]})
+async def test_first_shard_of_another_trainer_waits_for_the_rest(start: Start, a, b, c) -> None:
     shards = ["models/m-00001-of-00002.bin", "models/m-00002-of-00002.bin"]
     index = "models/m.bin.index.json"
 
@@ -356,13 +356,7 @@ async def test_shard_waits_for_an_index_that_was_lost_with_the_data_folder(start
         await until_quiet()
         return [(c.work / name).read_text() for name in (*shards, index)]
 
-    await b.stop()
     assert await write(a, *shards, index) == ["a", "a", "{}"]
     await a.stop()
-    await c.stop()
-    shutil.rmtree(c.data)
-    await start(b)
-    await start(c)
     assert await write(b, shards[0]) == ["a", "a", "{}"]
-    assert "waits for all shards" in str(c.peer.status())
     assert await write(b, shards[1], index) == ["b", "b", "{}"]

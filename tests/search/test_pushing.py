@@ -18,7 +18,8 @@ from tests.search.quiet import until_quiet
 from tests.search.test_delivering import MODELS, Start, on
 
 pytestmark = pytest.mark.linux
-alone = on(a={"share": [MODELS | {"mirror": True}]})
+alone = on(a={"share": [MODELS]})
+mirroring = on(a={"share": [MODELS | {"mirror": True}]})
 MODEL = archive("model", 100, "at once")
 SOON = 3.0  # less than the settle time
 
@@ -57,6 +58,32 @@ async def test_closing_a_model_publishes_it_without_a_poll(start: Start, a) -> N
         assert "run/step-2.pth" in await published_soon(a)
         write(a, "best.safetensors", safetensors_header(3) + b"abc")
         assert "best.safetensors" in await published_soon(a)
+
+
+@mirroring
+async def test_closing_the_last_file_of_a_save_publishes_it_without_a_poll(start: Start, a) -> None:
+    write(a, "run/step-1", b"any format")
+    await until_quiet()
+    with patch.object(watcher, "POLL_INTERVAL", 3600):
+        await until_quiet()
+        write(a, "run/step-2", b"any other")
+        assert "run/step-2" in await published_soon(a)
+
+
+@mirroring
+async def test_log_that_is_reopened_for_each_line_starts_no_scan(start: Start, a) -> None:
+    async def append(lines: int) -> None:
+        for _ in range(lines):
+            with (a.work / "models/progress").open("a") as file:
+                file.write("a line\n")
+            await trio.sleep(1)
+
+    await append(10)
+    with patch.object(watcher, "POLL_INTERVAL", 3600):
+        await append(2)
+        with patch.object(scanner, "scan_folder", wraps=scanner.scan_folder) as scan:
+            await append(5)
+    assert not scan.called
 
 
 @alone

@@ -15,15 +15,28 @@ from ringgossip.errors import ArtifactRefused
 
 _ZIP = b"PK\x03\x04"
 _ZIP_SUFFIXES = (".zip", ".npz", ".keras", ".pt2")
+# An empty file with any other name may be a marker, such as `READY`.
+_NEVER_EMPTY = (
+    *_ZIP_SUFFIXES,
+    ".safetensors",
+    ".pth",
+    ".pt",
+    ".ckpt",
+    ".bin",
+    ".pkl",
+    ".tar",
+    ".h5",
+    ".distcp",
+)
 
 
 def inspect_source(path: Path) -> Inspection:
     """Check `path` as thoroughly as its format allows, CRCs included; warnings say what was not checked.
 
-    Raises `ArtifactRefused` with the reason when it is empty, torn or damaged.
+    Raises `ArtifactRefused` with the reason when it is torn, damaged, or empty and named like a checkpoint.
     """
     with open_steady(path) as (file, size):
-        if size == 0:
+        if size == 0 and path.suffix in _NEVER_EMPTY:
             raise ArtifactRefused(f"{path} is empty: publish it when it is written")
         head = file.read(9)
         try:
@@ -55,8 +68,6 @@ def check_arrival(path: Path) -> str | None:
     """Return why a downloaded model is incomplete, or None. Checks only the structure, not the CRCs."""
     try:
         with open_steady(path) as (file, size):
-            if size == 0:
-                return "it is empty"
             head = file.read(9)
             if head.startswith(_ZIP) and not is_concatenation(file, size):
                 read_directory(file, size)

@@ -11,6 +11,7 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
+from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
@@ -138,6 +139,16 @@ class Deliveries:
             if entry.is_link or not os.path.islink(destination.folder / path):  # noqa: PTH114  never raises
                 return True
         return False
+
+    def is_as_delivered(self, real: Path, signature: Signature) -> bool:
+        """Return whether a path is being delivered, or looks unchanged since. Thread-safe, without I/O."""
+        entries = (destination.entry_at(real) for destination in self._destinations.values())
+        return any(
+            entry.signature is None
+            or (entry.signature.mtime, entry.signature.inode) == (signature.mtime, signature.inode)
+            for entry in entries
+            if entry is not None and entry.contents and not entry.is_away
+        )
 
     def content_at(self, real: Path) -> Target | None:
         """Return what was delivered to this resolved path."""

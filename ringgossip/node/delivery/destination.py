@@ -131,9 +131,13 @@ class Destination:
             path = path.rpartition("/")[0]
         return None
 
+    def entry_at(self, real: Path) -> Entry | None:
+        """Return the entry of exactly this resolved path."""
+        return self.planner.entries.get(self._relative(real))
+
     def content_at(self, real: Path) -> Target | None:
         """Return what was delivered to exactly this resolved path."""
-        entry = self.planner.entries.get(self._relative(real))
+        entry = self.entry_at(real)
         if entry is None or not entry.contents:
             return None
         return Target.of(entry.key.kind, entry.key.name, entry.contents[-1].root)
@@ -320,7 +324,8 @@ class Destination:
             elif not turn.goes_alone:
                 batch[slot.path] = turn
             elif not batch:
-                return [turn, *await self._rest_of_swap(files, turn)]
+                turns = [turn, *await self._rest_of_swap(files, turn)]
+                return sorted(turns, key=lambda one: (*turn.swap, one.slot).index(one.slot))
             else:  # It is planned afresh after this batch, which may change its plan.
                 self.planner.mark(slot)
                 self.planner.dirty.move_to_end(slot, last=False)
@@ -332,7 +337,7 @@ class Destination:
     async def _rest_of_swap(self, files: DeliveryFolder, first: _Turn) -> list[_Turn]:
         turns = []
         for slot in [other for other in first.swap if other != first.slot][: LANES - 1]:
-            self.planner.mark(slot)
+            self.planner.schedule(slot)
             turn = await self._begin(files, slot)
             if turn.job is None:
                 await self._end(files, turn)
@@ -499,7 +504,8 @@ class Destination:
             await trio.sleep(_OLDER_SECONDS)
             for slot, search in self.planner.searches().items():
                 try:
-                    if request := self.planner.older_version(slot, await self._engine.request(search)):
+                    found = await self._engine.request(search)
+                    if request := self.planner.older_version(slot, found, trio.current_time()):
                         await self._engine.request(request)
                         self.planner.mark(slot)
                 except RinggossipError:

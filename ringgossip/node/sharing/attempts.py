@@ -5,7 +5,7 @@ A file that failed for a passing reason is retried after a pause. A refused file
 
 import math
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,15 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.pointers import IS_SYMLINK, KEPT_VERSIONS, Target
-from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, StoreError, TimedOut, UsageError
+from ringgossip.errors import (
+    ArtifactRefused,
+    OperationFailed,
+    PeerGone,
+    SnapshotPostponed,
+    StoreError,
+    TimedOut,
+    UsageError,
+)
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
@@ -31,7 +39,6 @@ from ringgossip.node.sharing.stray_wals import StrayWals
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
 from ringgossip.protocol.sharing.reading import Evidence, PassNotDue, Reading, Unfinished
 from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.references import References
 from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.protocol.sharing.targets import find_target
 from ringgossip.storage.snapshots.helper import PassVoided
@@ -59,7 +66,6 @@ class Attempts:
     contain: Callable[[str, Exception], None] | None
     deliveries: Deliveries | None
     sidecars: Sidecars | None
-    references: References | None
     stray_wals: StrayWals = field(default_factory=StrayWals)
 
     async def publish(
@@ -67,7 +73,7 @@ class Attempts:
         files: Mapping[str, Signature],
         after: trio.Event | None = None,
         signed: trio.Event | None = None,
-        is_joint: bool = False,
+        earlier: Collection[str] | None = None,
     ) -> None:
         """Publish finished files together. The other arguments are those of `Publication`."""
         started = trio.current_time()
@@ -78,7 +84,6 @@ class Attempts:
             name: state
             for name, state in files.items()
             if not self._skip_superseded(name, state)
-            if self.references is None or self.references.prepare(name, started)
             if not (real and await self._skip_delivered(name, state, real[name]))
             if not self.share.after
             or find_target(name, state, self.settling, self.entries, self.records, started)
@@ -94,7 +99,7 @@ class Attempts:
             seen = self.settling.seen[name]
             seen.reading = seen.reading._replace(stray_wal=str(wals[name].path))
         batch = [
-            self._publication(name, signature, after, signed, is_joint, is_link=name in links)
+            self._publication(name, signature, after, signed, earlier, is_link=name in links)
             for name, signature in files.items()
         ]
         try:
@@ -125,33 +130,36 @@ class Attempts:
         signature: Signature,
         after: trio.Event | None,
         signed: trio.Event | None,
-        is_joint: bool,
+        earlier: Collection[str] | None,
         *,
         is_link: bool,
     ) -> Publication:
         share, seen, is_folder = self.share, self.settling.seen[name], name.endswith("/")
-        reference = seen.target if self.references is None else self.references.found.get(name)
+        reference = seen.target
         metadata = share.metadata if reference is None else {**share.metadata, **reference.metadata}
         if is_link and is_folder and share.mirror:
             metadata = {**metadata, IS_SYMLINK: True}
+        # The program may have begun its next save since the scan. The rest of this one then joins that.
+        is_of_a_save = earlier is not None and not KINDS[share.kind].appends
+        is_exact = reference or is_folder or is_of_a_save
         return Publication(
             share.kind,
             share.folder / name,
             share.name_of(name),
             metadata,
             replace=bool(share.as_),
-            revive=self.settling.revives(name)
-            or bool(self.references and self.references.ends_rollback(name)),
+            revive=self.settling.revives(name),
             inside=share.folder,
             preexisting=seen.preexisting,
             is_undated=seen.preexisting and self.records is not None and name in self.records.undated,
             follows_ns=None if self.records is None else self.records.follows_ns(name),
             versions=0 if reference is None else KEPT_VERSIONS,
-            modified_ns=max(0, self.scanner.modified(name, signature)) if reference or is_folder else None,
+            modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
             reading=seen.reading,
             expected=self._expectation(name, signature),
-            is_joint=is_joint,
+            earlier=earlier,
+            left_at=seen.left_at,
             after=after,
             signed=signed,
         )
@@ -189,8 +197,6 @@ class Attempts:
     async def _skip_delivered(self, name: str, signature: Signature, real: Path) -> bool:
         """Skip a file that `deliver:` put there: publishing it would send it around in circles."""
         seen = self.settling.seen[name]
-        if self.references is not None and self.references.is_new_save(name):
-            return False
         try:
             paths = dict.fromkeys((self.share.folder / name, self.scanner.top / name, real))
             if self.deliveries is None or not any([await self.deliveries.owns(one) for one in paths]):
@@ -215,6 +221,7 @@ class Attempts:
             return  # Nothing was tried, so a flush still has its attempt.
         seen.tried_at, seen.content = started, None
         seen.is_stump = isinstance(outcome, Stump)
+        seen.is_cut = isinstance(outcome, ArtifactRefused) and not isinstance(outcome, Unfinished)
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
         try:
             if isinstance(outcome, Exception):

@@ -2,16 +2,17 @@
 
 Files that finish in one scan are read concurrently, but signed in the order of their modification times; with
 `as:`, they go one at a time. Tiny files go in batches through a queue of their own, so that they never wait
-behind large ones. The files of a joint save are one batch.
+behind large ones. The files of a save are one batch.
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 
 import trio
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import TINY_BYTES
+from ringgossip.protocol.sharing.saves import Batch
 from ringgossip.protocol.sharing.settling import Settling
 
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
@@ -19,7 +20,9 @@ _TINY_BATCH = 64  # Most tiny files that are published in one batch.
 _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
 
 
-_Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event, bool], Awaitable[None]]
+# For the files of one save: the names of those that have left before. Otherwise None.
+_Earlier = Collection[str] | None
+_Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event, _Earlier], Awaitable[None]]
 
 
 def is_tiny(settling: Settling, name: str, signature: Signature) -> bool:
@@ -37,19 +40,23 @@ class Backlog:
         self._databases = _Queue(nursery, publish, _MAX_PUBLICATIONS, 1)
         self._tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
 
-    def add(self, saves: list[list[str]]) -> None:
+    def add(self, batches: list[Batch]) -> None:
         """Queue the finished saves of one scan. Each is signed after the one before it in its queue."""
         begun: set[_Queue] = set()
-        for names in saves:
+        for names, earlier, left_at in batches:
             files = {name: self._settling.seen[name].signature for name in names}
             for name in names:
                 self._settling.seen[name].busy = True
+                self._settling.seen[name].left_at = left_at
             first, *others = names
-            queue = self._tiny if not others and is_tiny(self._settling, first, files[first]) else self._usual
+            is_save = bool(others or earlier)
+            queue = (
+                self._tiny if not is_save and is_tiny(self._settling, first, files[first]) else self._usual
+            )
             if self._settling.is_database(first):
-                self._databases.add(files, False)
+                self._databases.add(files, False, None)
             else:
-                queue.add(files, queue in begun)
+                queue.add(files, queue in begun, earlier if is_save else None)
                 begun.add(queue)
 
 
@@ -61,11 +68,11 @@ class _Queue:
         self._nursery = nursery
         self._publish = publish
         self._free = tasks
-        self._waiting: deque[tuple[Mapping[str, Signature], bool]] = deque()
+        self._waiting: deque[tuple[Mapping[str, Signature], bool, _Earlier]] = deque()
         self._signed: trio.Event | None = None  # of the batch that began last
 
-    def add(self, files: Mapping[str, Signature], follows: bool) -> None:
-        self._waiting.append((files, follows))
+    def add(self, files: Mapping[str, Signature], follows: bool, earlier: _Earlier) -> None:
+        self._waiting.append((files, follows, earlier))
         if self._free:
             self._free -= 1
             self._nursery.start_soon(self._work)
@@ -73,10 +80,10 @@ class _Queue:
     async def _work(self) -> None:
         while self._waiting:
             batch = [self._waiting.popleft() for _ in range(min(self._batch, len(self._waiting)))]
-            first, follows = batch[0]
+            _, follows, earlier = batch[0]
             after = self._signed if follows else None
             signed = self._signed = trio.Event()
-            files = {name: signature for save, _ in batch for name, signature in save.items()}
-            await self._publish(files, after, signed, len(first) > 1)
+            files = {name: signature for save, _, _ in batch for name, signature in save.items()}
+            await self._publish(files, after, signed, earlier)
             signed.set()  # also if nothing was signed
         self._free += 1

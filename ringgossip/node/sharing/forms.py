@@ -1,8 +1,9 @@
-"""Read whether a closed file is a whole zip or safetensors file. CRCs are left to its publication."""
+"""Read a file's format, and whether it is whole. CRCs are left to its publication."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.kinds import open_steady
@@ -11,6 +12,20 @@ from ringgossip.content.kinds.stumps import why_stump
 from ringgossip.content.kinds.zips import read_directory
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.sharing.early import Form
+
+# Of zip, HDF5, NumPy and pickle.
+_MAGIC: Final = (b"PK\x03\x04", b"\x89HDF", b"\x93NUMPY", b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
+
+
+def has_checkpoint_format(path: Path) -> bool:
+    """Return whether a file, which may be growing, begins like one that can be checked. Blocks."""
+    with (
+        suppress(OSError),
+        os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file,
+    ):
+        head = file.read(9)
+        return head.startswith(_MAGIC) or looks_like_safetensors(head)
+    return False
 
 
 def read_form(path: Path, signature: Signature) -> Form:

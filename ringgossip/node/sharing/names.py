@@ -26,6 +26,7 @@ from ringgossip.node.sharing.undated import undated
 from ringgossip.problems import Problem
 from ringgossip.protocol.sharing.folders import is_one_version
 from ringgossip.protocol.sharing.records import ShareRecords
+from ringgossip.protocol.sharing.saves import Saves
 from ringgossip.protocol.sharing.settling import PublishedFile, Settling
 from ringgossip.storage.published.sources import is_missing
 
@@ -101,7 +102,9 @@ class SharedNames:
         for key, new in self.records.renamed_away(settling.renames):
             nursery.start_soon(self._withdraw, key, new)
 
-    async def follow_deletions(self, settling: Settling, absent: list[str], workers: Workers) -> None:
+    async def follow_deletions(
+        self, settling: Settling, absent: list[str], workers: Workers, saves: Saves | None
+    ) -> None:
         """Check which of the names that a scan lacks are deleted, and carry out what the mirror decides."""
         engine = self._engine
         missing: list[str] = []
@@ -109,7 +112,9 @@ class SharedNames:
         if absent or self.mirror.may_hold_space or settling.share.mirrors_models:
             missing, free = await workers.call(partial(_missing_and_free, settling.share.folder, absent))
         now = trio.current_time()
-        decisions = self.mirror.scanned(settling, missing, now, free)
+        decisions = self.mirror.scanned(
+            settling, missing, now, free, None if saves is None else saves.current
+        )
         with engine.together():
             for record, end in decisions.ends:
                 engine.perform(engine.core.expire(record, end, now))

@@ -1,7 +1,7 @@
-"""Start a scan when a program closes a model in a shared folder, or renames one into place.
+"""Start a scan when a program closes a file in a shared folder, or renames one into place.
 
 Events only save the wait for the next poll, and decide nothing. So a lost event, a full queue or a reached
-limit of inotify costs under a second. Writes are not watched, and other names start no scan.
+limit of inotify costs under a second. Writes are not watched, and logs start no scan.
 """
 
 import errno
@@ -18,7 +18,6 @@ import trio
 from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.node.sharing.scanning import selection_of
-from ringgossip.protocol.sharing.early import is_candidate
 from ringgossip.storage.files import inotify
 
 _READ_INTERVAL: Final = 0.05  # A log that is reopened for each line must not keep the event loop busy.
@@ -28,8 +27,9 @@ _READ_BYTES: Final = 1 << 16
 class SaveEvents:
     """The inotify instance of one `share:` entry."""
 
-    def __init__(self, share: ShareFolder) -> None:
+    def __init__(self, share: ShareFolder, may_end_save: Callable[[str], bool]) -> None:
         self._share = share
+        self._may_end_save = may_end_save
         self._selection = selection_of(share)
         self._fd: int | None = None
         self._closing = Lock()
@@ -84,7 +84,9 @@ class SaveEvents:
         if folder is None:
             return False
         name = join(folder, os.fsdecode(file))
-        return is_candidate(name) and self._selection.matches(name) and not self._selection.ignores(name)
+        return (
+            self._may_end_save(name) and self._selection.matches(name) and not self._selection.ignores(name)
+        )
 
     def _warn(self, error: OSError) -> None:
         """Report a limit once. The scan reports a folder that cannot be read."""

@@ -6,32 +6,30 @@ writer also counts as renamed if inotify says so, or if it has replaced another.
 early is read once two scans have found it the same, and it has no writer.
 """
 
-import os
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import is_log
-from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.sharing.forms import read_form
+from ringgossip.node.sharing.forms import has_checkpoint_format, read_form
 from ringgossip.node.sharing.scanning import OddGames, scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.protocol.sharing.early import Form, is_candidate
-from ringgossip.protocol.sharing.references import MAX_POINTER_BYTES, is_pointer_name
 from ringgossip.protocol.sharing.settling import Marks, Seen
-from ringgossip.storage.files.disk import Signature, open_inside
+from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.snapshots.file_events import file_events
 
 _MAX_CANDIDATES: Final = 64  # Thousands of new files settle, so that reading them delays no scan.
 _MAX_ACTIVE_FOLDERS: Final = 16  # Each takes an inotify watch.
+_MAX_PROBED: Final = 1024  # A larger save waits for the settle time.
+DATABASES: Final = (".db", ".sqlite", ".sqlite3")
 
 
 class Scanner(Marks):
@@ -43,6 +41,7 @@ class Scanner(Marks):
         self.top = share.folder  # with symlinks resolved, as of the last scan
         self._share = share
         self._is_delivered = (lambda _: False) if deliveries is None else deliveries.knows
+        self._is_delivery = (lambda *_: False) if deliveries is None else deliveries.is_as_delivered
         self._sidecars = sidecars
         self._live = KINDS[share.kind].has_games
         self.folders = FoundFolders(share, self._is_delivered)
@@ -66,14 +65,15 @@ class Scanner(Marks):
             self._note_renames(found, known)
         at_rest = (name for name, seen in known.items() if seen.is_in_doubt and seen.done == found.get(name))
         self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
-        if self._share.finishes_early:
+        if self._share.finishes_early and not self._share.sends_saves:
             self._note_candidates(found, known)
-        if self._share.mirrors_models:
-            self.pointers = self._read_pointers(found)
         if self._sidecars is not None:
             waiting = (name for name in found if name in known and known[name].done != found[name])
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
-        return found | self.folders.finish(self.top, skipped, self.left_out), skipped
+        found |= self.folders.finish(self.top, skipped, self.left_out)
+        if self._share.sends_saves:
+            self._note_unpublished(found, known)
+        return found, skipped
 
     def _note_candidates(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         unpublished = (name for name in found if name in known and known[name].done != found[name])
@@ -87,22 +87,39 @@ class Scanner(Marks):
             if has_writer(self.top / name) is False:
                 forms[name] = self.forms.get(name) or read_form(self.top / name, found[name])
         self.forms = forms
-        folders = dict.fromkeys([*map(dirname, candidates), *self.active_folders])
+        self._note_active(candidates)
+
+    def _note_unpublished(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
+        """Find out what `protocol/sharing/saves.py` needs to know of a mirror's changed files."""
+        changed = [name for name in found if name not in known or known[name].done != found[name]]
+        self.deliveries = {name for name in changed if self._is_delivery(self.top / name, found[name])}
+        # Closing a descriptor of a database would drop the locks of a connection in this process.
+        self.databases = {name for name in changed if name.endswith(DATABASES)}
+        saved = [name for name in changed if name not in self.deliveries and name not in self.databases]
+        saved.sort(key=lambda name: -self.modified(name, found[name]))
+        writers = {name: self._has_writer(name) for name in saved[:_MAX_PROBED]}
+        self.being_written = {name for name in writers if writers[name]}
+        self.without_writer = {name for name in writers if writers[name] is False}
+        growing = (name for name in writers if writers[name] or _has_grown(found[name], known.get(name)))
+        were_logs = (name for name in self.may_be_logs if name in writers)
+        candidates = (name for name in {*growing, *were_logs} if not name.endswith("/"))
+        self.may_be_logs = {name for name in candidates if not has_checkpoint_format(self.top / name)}
+        self._note_active(saved[:_MAX_ACTIVE_FOLDERS])
+
+    def _has_writer(self, name: str) -> bool | None:
+        paths = self.paths_of(name)
+        if len(paths) > _MAX_PROBED or any(path.endswith(DATABASES) for path in paths):
+            return None
+        answers = {has_writer(self.top / path) for path in paths}
+        return True in answers or (None if None in answers else False)
+
+    def _note_active(self, names: Iterable[str]) -> None:
+        folders = dict.fromkeys([*map(dirname, names), *self.active_folders])
         self.active_folders = list(filter(None, folders))[:_MAX_ACTIVE_FOLDERS]
 
-    def _read_pointers(self, found: Mapping[str, Signature]) -> dict[str, str]:
-        texts = {}
-        folder = self._share.folder
-        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
-        for name, signature in found.items():
-            if signature.size <= MAX_POINTER_BYTES and is_pointer_name(name):
-                # Its publication reports a file that cannot be read.
-                with (
-                    suppress(OSError, ArtifactRefused),
-                    os.fdopen(open_inside(folder, folder / name, flags), "rb") as file,
-                ):
-                    texts[name] = os.fsdecode(file.read(MAX_POINTER_BYTES))
-        return texts
+    def paths_of(self, name: str) -> list[str]:
+        folder = self.folders.found.get(name)
+        return [name] if folder is None else [name + path for path in folder.files]
 
     def _note_renames(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         file_events().take_rename(self.top)
@@ -130,3 +147,7 @@ class Scanner(Marks):
     def forget(self, name: str) -> None:
         self._renamed.pop(name, None)
         self._replaced.pop(name, None)
+
+
+def _has_grown(signature: Signature, before: Seen | None) -> bool:
+    return before is not None and signature.has_grown_from(before.signature)

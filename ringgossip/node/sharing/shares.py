@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import trio
 
@@ -24,6 +25,7 @@ from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
+from ringgossip.protocol.sharing.save_report import saves_to_json
 from ringgossip.protocol.sharing.settling import Settling
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
@@ -53,6 +55,14 @@ class Shares:
         deleted = (one for names in self._names.values() for one in names.mirror.problems())
         departed = (found for folder in self.folders() for found in folder.departures.problems())
         return [*self.dropped.problems(), *self.skipped.problems(), *departed, *leftovers, *deleted]
+
+    def saves_to_json(self, now: float) -> list[dict[str, Any]]:
+        """Return the `saves` section of `status`: for each mirror, its last save and what waits."""
+        return [
+            {"folder": str(share.folder), **saves_to_json(folder.saves, self._names[share].records, now)}
+            for share, folder in self._folders.items()
+            if folder.saves is not None
+        ]
 
     def needs_copy(self, record: Record) -> bool:
         """Return whether a mirror keeps our copy of a deleted file, even though another node has one."""

@@ -27,15 +27,16 @@ from ringgossip.node.sharing.backlog import Backlog
 from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.save_events import SaveEvents
-from ringgossip.node.sharing.scanner import Scanner
+from ringgossip.node.sharing.scanner import DATABASES, Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
+from ringgossip.protocol.sharing.cut_shards import cut_shards
 from ringgossip.protocol.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.protocol.sharing.folders import Completion, is_misjudged
-from ringgossip.protocol.sharing.joining import Joining
-from ringgossip.protocol.sharing.references import References
+from ringgossip.protocol.sharing.saves import Batch, Saves
 from ringgossip.protocol.sharing.settling import Settling
+from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 POLL_INTERVAL = 0.5
 # Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
@@ -73,11 +74,8 @@ class SharedFolder:
         self.share = share
         self.scanner = Scanner(share, deliveries, sidecars)
         self.settling = Settling(share, self.scanner)
-        self._references: References | None = None
-        self._joining: Joining | None = None
-        if names is not None and share.mirrors_models:
-            self._references = References(settling=self.settling, records=names.records)
-            self._joining = Joining(self.settling, names.records.counting)
+        listed = tuple if names is None else names.records.mirrored
+        self.saves = Saves(self.settling, listed) if share.sends_saves else None
         self.attempts = Attempts(
             share=share,
             scanner=self.scanner,
@@ -92,7 +90,6 @@ class SharedFolder:
             contain=contain,
             deliveries=deliveries,
             sidecars=sidecars,
-            references=self._references,
         )
         self.departures = Departures(self.attempts)
         self._sidecars = sidecars
@@ -110,7 +107,7 @@ class SharedFolder:
         self._unreadable: list[str] = []  # what the last scan found, but had to skip
         self._scan_now = trio.Event()
         self._scanned = trio.Event()
-        self._events = SaveEvents(share)
+        self._events = SaveEvents(share, self._may_end_save if share.sends_saves else is_candidate)
         self._has_new_save = False  # since the last scan began
         self._pause = trio.CancelScope()
         self._rested_at = -math.inf  # Until then, a save starts no scan.
@@ -159,10 +156,8 @@ class SharedFolder:
                     await self._names.renamed_games.scanned(found, self._workers, nursery)
                 absent = [] if self._names is None else self._names.mirror.absent(settling, found)
                 settling.unfinished = self._unfinished(found) | self._split_misjudged()
-                backlog.add(self._saves(settling.finished(found, now, is_extra=is_extra), now))
+                backlog.add(self._batches(settling.finished(found, now, is_extra=is_extra), now))
                 settling.scanned_at = started
-                if self._references is not None:
-                    self._references.scanned()
                 if self._names is not None:
                     self._names.scanned(settling, nursery)
                 skipped.update(settling.skipped(MAX_SKIPPED) | self._truncated() | self._lone_wals())
@@ -170,7 +165,7 @@ class SharedFolder:
                 left_out = islice({**settling.unfinished, **self.scanner.left_out}.items(), MAX_LISTED)
                 self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
                 if self._names is not None and not self._complained:
-                    await self._names.follow_deletions(settling, absent, self._workers)
+                    await self._names.follow_deletions(settling, absent, self._workers, self.saves)
                 self._scanned.set()
                 self._scanned = trio.Event()
                 if not is_extra:
@@ -234,16 +229,25 @@ class SharedFolder:
         with trio.move_on_at(self._rested_at if is_due else poll_at) as self._pause:
             await self._scan_now.wait()
 
+    def _may_end_save(self, name: str) -> bool:
+        return name not in self.settling.logs and not name.endswith((*DATABASES, *JOURNAL_SUFFIXES))
+
     def _on_save(self) -> None:
         self._has_new_save = True
         self._pause.deadline = min(self._pause.deadline, self._rested_at)
 
-    def _saves(self, ready: list[str], now: float) -> list[list[str]]:
-        return [[name] for name in ready] if self._joining is None else self._joining.saves(ready, now)
+    def _batches(self, ready: list[str], now: float) -> list[Batch]:
+        if self.saves is None:
+            return [Batch([name]) for name in ready]
+        batches = self.saves.scanned(ready, now)
+        self.settling.held, self.settling.logs = self.saves.held, self.saves.logs
+        return batches
 
     def _unfinished(self, found: Mapping[str, Signature]) -> dict[str, str]:
         folders = self._completion.unfinished(self.scanner.folders.found, self.settling.seen)
-        return folders if self._references is None else folders | self._references.unfinished(found)
+        if self._names is None or not self.share.mirrors_models:
+            return folders
+        return folders | cut_shards(found, self.settling.seen, self._names.records)
 
     def _split_misjudged(self) -> dict[str, str]:
         """Give up the folders that cannot be published whole, and return name -> reason."""
@@ -288,8 +292,7 @@ class SharedFolder:
         names = {*self.settling.unpublished(pending, began), *refused, *unreadable}
         if self._names is not None:
             names.update(self._names.records.unpublished_leftovers())
-        paths = [self.share.folder / name for name in names if not self._is_empty_marker(name)]
-        return [*paths, *self.departures.stranded()]
+        return [*(self.share.folder / name for name in names), *self.departures.stranded()]
 
     def _is_of_another_kind(self, name: str) -> bool:
         """Return whether a file among games, such as an array, has another entry, whose flush covers it."""
@@ -298,13 +301,6 @@ class SharedFolder:
         return KINDS[self.share.kind].has_games and any(
             os.path.relpath(path, other.share.folder) in other.seen for other in others
         )
-
-    def _is_empty_marker(self, name: str) -> bool:
-        """Return whether a file is like `DONE` or a lock: refused as a model, but with no data to lose."""
-        seen = self.settling.seen.get(name)
-        if seen is None or seen.signature.size or seen.is_stump:
-            return False
-        return self.share.kind == "models" and not is_candidate(name)
 
     async def judged(self) -> None:
         """Wait until each file that is at rest now is published or refused, and the mirror has seen that."""

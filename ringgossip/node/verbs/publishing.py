@@ -136,13 +136,14 @@ class PublishingVerbs:
         to: int,
         *,
         origin: str | None = None,
+        save: bool = False,
         copies: int = 0,
         timeout: float = 60.0,
     ) -> Receipt:
         """Republish the content of version `to` as the next version; wait for `copies` as `publish` does."""
         self._engine.require_open()
         deadline = trio.current_time() + timeout
-        answer = await self._versions.rollback(RollbackRequest(kind, name, to, origin, timeout))
+        answer = await self._versions.rollback(RollbackRequest(kind, name, to, origin, timeout, save))
         await self._await_copies(answer.record, copies, deadline, None)
         return self._receipt(answer, copies, answer.warnings)
 

@@ -9,8 +9,8 @@ A hold ends early when it cannot be completed now, so that one bad file never st
 
 from collections.abc import Callable
 
-from ringgossip.content.joint_saves import partners_of
 from ringgossip.content.record import Record
+from ringgossip.content.saves import partners_of
 from ringgossip.content.shards import index_of, shards_of
 from ringgossip.protocol.context import Context
 

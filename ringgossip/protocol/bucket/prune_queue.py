@@ -13,8 +13,8 @@ from typing import Final
 from ringgossip._base.bounded import put_newest
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.joint_saves import last_whole, partners_of
 from ringgossip.content.record import Record
+from ringgossip.content.saves import WholeSaves
 from ringgossip.content.shards import index_of, save_of, shards_of
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.discovery import Discovery
@@ -179,8 +179,7 @@ class PruneQueue:
 
         index = listed(name) if (name := index_of(stored.name)) else None
         if index is None or save_of(index) is None:
-            names = filter(listed, (stored.name, *partners_of(stored)))
-            return last_whole({name: versions(name) for name in names}).get(stored.name)
+            return WholeSaves(lambda name: versions(name) if listed(name) else None).choose(stored.name)
         for version in versions(index.name):
             if shards := shards_of(version, versions):
                 return next((file for file in (version, *shards) if file.key == stored.key), None)

@@ -2,6 +2,9 @@
 
 Members may have the newer checkpoints of a series, or a file's new name, long before a slow bucket does. If
 the old name were withdrawn or pruned there first, a cluster that starts from the bucket would have neither.
+A mirror's end states what replaces it. Those of 0.6.0 and of `newest` rules do not, nor does an end know the
+files of other machines, so the names count too.
+
 The files of one step, in a folder or side by side, replace others only together. `seed1/step3` has the same
 series as `seed2/step2`, but does not replace it while `seed2/step3` is awaited.
 Likewise a pointer must not get there before its target.
@@ -24,15 +27,16 @@ from ringgossip.content.checkpoints import (
     last_file,
     names_a_rank,
     numbered_folders,
+    optimizer_stem,
     step_of,
     step_of_file,
     step_of_job,
 )
-from ringgossip.content.joint_saves import optimizer_stem
 from ringgossip.content.order import is_mirrored, mirror_series, numbers, position, template
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
+from ringgossip.content.saves import partners_of
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.protocol.bucket.contents import Contents
@@ -72,7 +76,7 @@ class Successors:
         catalog = self._catalog
         if is_bundle(end) and catalog.unlisted(end):  # Sidecars stay with their file.
             end = catalog.get(end.key._replace(name=subject_of(end.name))) or end
-        if self._awaits_new_shards(end):
+        if self._awaits_new_shards(end) or self._awaits_stated_successors(end):
             return True
         is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_counted_out(end))
         if not (is_renamed or catalog.is_counted_out(end)):
@@ -80,6 +84,38 @@ class Successors:
         if self._awaits(self._group(end.root if is_renamed else end.series), end, is_renamed=is_renamed):
             return True
         return not is_renamed and self._awaits_closer_name(end)
+
+    def _awaits_stated_successors(self, end: Record) -> bool:
+        """Follow what a mirror says replaces a name, from end to end, until the bucket has one whole save."""
+        visited = set()
+        while end.withdrawn and end not in visited:
+            visited.add(end)
+            successors = self._partners(end)
+            if all(map(self._has_with_partners, successors)):
+                return False
+            ended = [file for file in successors if file.withdrawn]
+            if not ended:
+                return True
+            end = ended[0]
+        return False
+
+    def _partners(self, record: Record) -> list[Record]:
+        newest = (self._catalog.get(record.key._replace(name=name)) for name in partners_of(record))
+        return [
+            file
+            for file in newest
+            if file is not None and (file.withdrawn or not self._catalog.unlisted(file))
+        ]
+
+    def _has_with_partners(self, newest: Record) -> bool:
+        """A partner may be `latest`, whose stored version would otherwise name the step that ends."""
+        if not self._has_content(newest):
+            return False
+        roots = {} if newest.withdrawn else partners_of(newest)
+        current = (
+            file for file in self._partners(newest) if file.root.startswith(roots.get(file.name, bytes(32)))
+        )
+        return all(file.withdrawn or self._contents.has(file) for file in current)
 
     def _awaits_closer_name(self, end: Record) -> bool:
         """Return whether the successors are missing that keep some of a model's numbers, such as its seed."""

@@ -14,7 +14,9 @@ ROLLBACK_OVER = "rollback_over"
 _MARKER = ROLLBACK_OF.encode()
 
 
-def rollback_draft(ticket: int, target: Record, current: Record, own: Record | None, wall: float) -> Draft:
+def rollback_draft(
+    ticket: int, target: Record, current: Record, own: Record | None, wall: float, partners: bytes = b""
+) -> Draft:
     """Return the draft that makes the content of `target` current again, replacing `current`.
 
     `own` is our newest record of that name; `wall` is the time in Unix seconds.
@@ -32,7 +34,9 @@ def rollback_draft(ticket: int, target: Record, current: Record, own: Record | N
         modified_ns=int(wall * 1e9), versions=terms.versions, lifetime=terms.lifetime, undoable=terms.undoable
     )
     life = life._replace(
-        one_version=terms.one_version, lifetime_from=terms.lifetime_from if current == own else 0
+        partners=partners,
+        one_version=terms.one_version,
+        lifetime_from=terms.lifetime_from if current == own else 0,
     )
     content = (target.size, target.chunk_size, target.root, metadata)
     return Draft(ticket, target.kind, target.name, *content, life=life)

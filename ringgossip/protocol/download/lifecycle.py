@@ -13,8 +13,8 @@
 
 from collections.abc import Callable
 
-from ringgossip.content.joint_saves import partners_of
 from ringgossip.content.record import Record
+from ringgossip.content.saves import partners_of
 from ringgossip.content.shards import index_of
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId

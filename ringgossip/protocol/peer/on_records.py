@@ -332,12 +332,14 @@ def _announce(m: Machines, record: Record, to: Iterable[PeerId]) -> Out:
     return [Send(peer, news, LINK) if m.dialing.linked(peer) else NeedLink(peer) for peer in knowing]
 
 
-def roll_back(m: Machines, ticket: int, target: Record, current: Record, now: float) -> Out:
+def roll_back(
+    m: Machines, ticket: int, target: Record, current: Record, now: float, partners: bytes = b""
+) -> Out:
     """Publish the content of `target` in place of the version `current`; answered like `publish`."""
     key, out = target.key._replace(origin=m.name), Out()
     for record in m.versions.drop_overwritten(key, target.root):
         out += [Drop(record), *on_copies.no_longer_held(m, record, now)]
-    draft = rollback_draft(ticket, target, current, m.catalog.get(key), m.clock.wall(now))
+    draft = rollback_draft(ticket, target, current, m.catalog.get(key), m.clock.wall(now), partners)
     return out + m.authorship.publish(draft, now)
 
 

@@ -14,7 +14,7 @@ from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.lateness import Arrears
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import LEAF, max_streams
+from ringgossip.protocol.membership.node_metadata import EMPTY, LEAF, max_streams
 from ringgossip.protocol.membership.releases import too_old
 from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
@@ -67,6 +67,7 @@ class Queries(MemberQueries):
         self.settings = m.settings  # as at the start; `rule_settings` follows reloads
         self.lag = m.membership.lag
         self.bounds = Bounds(m)
+        self.wall = m.clock.wall  # Unix seconds, as in our records
 
         # Members; see also `MemberQueries`.
         self.certificate = m.catalog.certificate
@@ -242,6 +243,10 @@ class Queries(MemberQueries):
         linked = filter(m.dialing.linked, m.guard.other_holders(record))
         holders = m.placement.staying(peer for peer in linked if not m.membership.suspected(peer))
         return are_enough(Purpose.STOP, m.placement.with_bucket(record, holders))
+
+    def all_members_take_empty_models(self) -> bool:
+        """Return whether no living member would refuse an empty file of that kind, as 0.6.0 does."""
+        return all(EMPTY in member.facts.abilities for member in self.members() if member.is_live)
 
     def is_held_elsewhere(self, record: Record) -> bool:
         """Return whether a staying member or the bucket is known to have this version's data."""

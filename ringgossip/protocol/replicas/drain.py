@@ -15,7 +15,7 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from ringgossip.content.pointers import target_of
+from ringgossip.content.pointers import KEPT_VERSIONS, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import save_of
 from ringgossip.events import DrainCompleted
@@ -295,7 +295,9 @@ class Drain:
         if Claim.HISTORY not in claims or Claim.PREDECESSOR in claims or is_replicated(item.record):
             return False
         newest = self._context.catalog.get(item.record.key) or item.record
-        return any(target_of(record) or save_of(record) for record in (item.record, newest))
+        return any(
+            target_of(record) or save_of(record) or _is_pointer(record) for record in (item.record, newest)
+        )
 
     # --- counting ---------------------------------------------------------------------------------
 
@@ -630,3 +632,8 @@ def _refill(run: _Run) -> None:
             return
         run.window[item] = None
         size += 0 if item.expected else item.record.size
+
+
+def _is_pointer(record: Record) -> bool:
+    """Return whether a mirror has taken a small file of a save for a pointer (`sharing/statements.py`)."""
+    return bool(record.life.partners) and record.life.versions == KEPT_VERSIONS

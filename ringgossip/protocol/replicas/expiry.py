@@ -15,8 +15,8 @@ from typing import Final
 
 from ringgossip._base.text import names_text
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.checkpoints import all_series
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import partners_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.cluster_clock import MAX_SKEW
@@ -60,7 +60,7 @@ class Expiry:
         self._advance_at = NEVER
         self._sweep_at = NEVER
         self._sweep_after_exchange = True
-        self._kept_series: dict[int, list[Record]] = {}  # the expired checkpoints that the last sweep left
+        self._kept: list[Record] = []  # the expired checkpoints that the last sweep left
 
     def restore(self, flags: flag_rows.FlagRows) -> None:
         """Restore the persisted horizon. Call this after the catalog has loaded its records."""
@@ -87,9 +87,10 @@ class Expiry:
         return out
 
     def check(self, record: Record, now: float) -> None:
-        """Schedule a sweep if this artifact is expired, or may relieve an expired one of its series."""
-        if not self._kept_series.keys().isdisjoint(all_series(record)) or self._is_expired(record.key):
-            self._sweep_at = min(self._sweep_at, now + _SWEEP_DELAY)
+        """Schedule a sweep if this artifact is expired, or may relieve an expired checkpoint."""
+        if (self._kept and record.series) or self._is_expired(record.key):
+            is_of_a_save = record.withdrawn and record.life.partners  # Its files end in one message.
+            self._sweep_at = min(self._sweep_at, now + (_SWEEP_DELAY / 10 if is_of_a_save else _SWEEP_DELAY))
 
     def clock_changed(self, now: float) -> Out:
         """Advance the horizon after a reading of our clock or of another member's."""
@@ -152,21 +153,31 @@ class Expiry:
         Only this node can: for their author, a successor that we have missed ended them. Or they were pinned
         here while the user ended the whole run.
         """
-        kept = dict.fromkeys(record for records in self._kept_series.values() for record in records)
-        held = list(filter(self._inventory.holds, kept))
+        held = list(filter(self._inventory.holds, self._kept))
         kinds = dict.fromkeys(record.kind for record in held)
         listed = (record for kind in kinds for record in self._catalog.listed(kind))
-        going_on = {series for record in listed for series in all_series(record)}
+        going_on = {record.series for record in listed}
         stuck = (
             record
             for record in held
-            if going_on.isdisjoint(all_series(record)) or self._last_checkpoints.has_thinner_successor(record)
+            if (record.series not in going_on and not self._has_listed_successor(record))
+            or self._last_checkpoints.has_thinner_successor(record)
         )
         if not (names := sorted({record.name for record in stuck})):
             return []
         text = f"deleted checkpoints stay here, as no later one has all their files: {names_text(names)}"
         remedy = "`ringgossip gc --force` deletes them, and all else that has ended; try it with --dry-run"
         return [problem("left_behind", text, remedy)]
+
+    def _has_listed_successor(self, record: Record) -> bool:
+        """Follow the largest successor from end to end. A name that returns may close a circle."""
+        visited = set()
+        newest = self._catalog.get(record.key)
+        while newest is not None and newest.withdrawn and newest not in visited:
+            visited.add(newest)
+            successor = next(iter(partners_of(newest)), None)
+            newest = None if successor is None else self._catalog.get(newest.key._replace(name=successor))
+        return newest is not None and not self._catalog.unlisted(newest)
 
     def _blocked_by_clock(self, now: float) -> list[Problem]:
         if self._clock.wall(now) < self._deadlines.next() + _OVERDUE or not (why := self._clock.doubt(now)):
@@ -186,7 +197,7 @@ class Expiry:
         """Return a batch of the expired replicas that the guard lets go, and schedule the next sweep."""
         removals: list[RemoveCopy] = []
         blocking = Claim.NONE
-        self._kept_series.clear()
+        self._kept = []
         expired = [record for record in self._inventory.versions() if self._is_expired(record.key)]
         # Oldest first: removing the visible version first would make its predecessor the only one.
         for record in sorted(expired, key=lambda record: record.sequence):
@@ -196,8 +207,8 @@ class Expiry:
                 removals.append(removal)
             elif isinstance(obstacle, Claim) and Claim.SET_ASIDE not in obstacle:
                 blocking |= obstacle
-                for series in all_series(record) if Claim.LAST_OF_SERIES in obstacle else ():
-                    self._kept_series.setdefault(series, []).append(record)
+                if Claim.LAST_OF_SERIES in obstacle:
+                    self._kept.append(record)
             if len(removals) > _BATCH:
                 break
         self._sweep_at = now + self._until_next_sweep(len(removals), blocking)

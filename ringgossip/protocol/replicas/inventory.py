@@ -10,7 +10,6 @@ no claim (`claims.py`) keeps it.
 from collections.abc import Callable, Container, Mapping
 
 from ringgossip._base.bit_set import BitSet
-from ringgossip.content.checkpoints import all_series, numbered_folders
 from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
@@ -31,8 +30,8 @@ class Inventory:
         """`on_change` is called with a version and whether it is now held, whenever that changes."""
         self._on_change = on_change
         self._complete: dict[bytes, list[Record]] = {}
-        self._folders: dict[str, dict[Record, None]] = {}
         self._series: dict[int, dict[Record, None]] = {}
+        self.additions = 0  # how many versions were added; it shows that nothing has arrived
         self.partial: dict[bytes, tuple[Record, BitSet]] = {}
         # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
         self.elsewhere: dict[bytes, Mapping[PeerId, int]] = {}
@@ -46,11 +45,9 @@ class Inventory:
         records = self._complete.setdefault(record.root, [])
         if record not in records:
             records.append(record)
-            for series in all_series(record):
-                self._series.setdefault(series, {})[record] = None
+            self.additions += 1
             if record.series:
-                for folder in numbered_folders(record.name):
-                    self._folders.setdefault(folder, {})[record] = None
+                self._series.setdefault(record.series, {})[record] = None
             self._on_change(record, True)
         self.partial.pop(record.root, None)
 
@@ -59,15 +56,10 @@ class Inventory:
         records = self._complete.get(record.root)
         if records and record in records:
             records.remove(record)
-            for series in all_series(record):
-                del self._series[series][record]
-                if not self._series[series]:
-                    del self._series[series]
             if record.series:
-                for folder in numbered_folders(record.name):
-                    del self._folders[folder][record]
-                    if not self._folders[folder]:
-                        del self._folders[folder]
+                del self._series[record.series][record]
+                if not self._series[record.series]:
+                    del self._series[record.series]
             self._on_change(record, False)
             if not records:
                 del self._complete[record.root]
@@ -91,10 +83,6 @@ class Inventory:
     def with_content(self, root: bytes) -> list[Record]:
         """Return every version held that has this root."""
         return list(self._complete.get(root, ()))
-
-    def in_folder(self, folder: str) -> list[Record]:
-        """Return every version held that has a series, and is below this numbered folder."""
-        return list(self._folders.get(folder, ()))
 
     def of_series(self, series: int) -> list[Record]:
         """Return every version held that a `newest` rule or a mirror has put into this series."""

@@ -2,15 +2,21 @@
 
 An author ends a checkpoint once a later one has a copy on some node. A slow node may still lack that later
 one, and would be left without any. So it keeps the expired one (`Claim.LAST_OF_SERIES`) until then.
+
+The end of a mirrored name says which files replace it. The node applies the readers' rule to them
+(`content/saves.py`): otherwise the small files of the next checkpoint would displace their predecessors while
+its large ones are still on their way, and leave the node with two halves.
 """
 
-from ringgossip.content.checkpoints import kin_series
+from functools import partial
+from itertools import islice
+
 from ringgossip.content.order import is_mirrored, position
 from ringgossip.content.parts import is_thinner
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import WholeSaves, partners_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.pieces import has_kin_folder, has_later_folder
 
 
 class LastCheckpoints:
@@ -19,7 +25,10 @@ class LastCheckpoints:
     def __init__(self, context: Context) -> None:
         self._catalog = context.catalog
         self._inventory = context.inventory
+        self._rules = context.rules
         self._versions = context.versions
+        self._question: object = None
+        self._answer: list[Record] = []
 
     def is_last_of_series(self, record: Record) -> bool:
         """Return whether a checkpoint that expired by count is the newest that we have of its series."""
@@ -30,23 +39,62 @@ class LastCheckpoints:
             return False  # It has expired by age as well, or has another name now.
         if is_bundle(record) or self._versions.is_ours(record):
             return False
-        if newest.series == kin_series(record):
-            return not self._has_kin_instead(record, newest)
-        later = (other for other in self._inventory.of_series(record.series) if self._succeeds(other, record))
-        if folder := record.name[: newest.life.folder_length]:
-            return not has_later_folder(self._inventory, folder, list(later))
-        return not any(later)
+        return not self._is_replaced(record, newest)
 
-    def _has_kin_instead(self, record: Record, end: Record) -> bool:
-        """Return whether we hold what replaces a model that `sharing/rotations.py` has ended."""
-        kin = self._inventory.of_series(kin_series(record))
-        later = [other for other in kin if self._succeeds(other, record)]
-        folder = record.name[: end.life.folder_length]
-        if not folder:
-            return bool(later)
-        ends = filter(None, (self._catalog.get(file.key) for file in self._inventory.in_folder(folder)))
-        files = [file for file in ends if file.life.folder_length or not file.withdrawn]
-        return has_kin_folder(self._inventory, files, later)
+    def _is_replaced(self, record: Record, end: Record) -> bool:
+        if end.life.partners:
+            return bool(self._replacements(record, end))
+        if self._may_await_successors(record, end):
+            return False
+        if self._later_in_series(record, end):
+            return True
+        is_unpatterned = end.life.expired and end.series != record.series
+        return is_unpatterned and any(map(partial(_is_later_save, record), self._inventory.versions()))
+
+    def _replacements(self, record: Record, end: Record) -> list[Record]:
+        """Return some of the versions here that replace a name; none while their save is not whole.
+
+        That visits each file of the save. Thousands of ends may name it, so the last answer is kept.
+        """
+        stated = [self._catalog.get(end.key._replace(name=name)) for name in partners_of(end)]
+        question = (stated, record.series, record.life.published_at, self._inventory.additions)
+        if question != self._question or not all(map(self._inventory.holds, self._answer)):
+            save = self._whole(end.key).save_of(end.name)
+            versions = (file for file in save if not file.withdrawn) if save[:1] == [end] else ()
+            self._question = question
+            self._answer = list(islice(versions, len(stated))) or self._later_in_series(record, end)
+        return self._answer
+
+    def _later_in_series(self, record: Record, end: Record) -> list[Record]:
+        """We may have missed the stated successors, or hold only some saves, as backup copies."""
+        choices: dict[str, WholeSaves] = {}  # by author
+        for other in self._inventory.of_series(record.series):
+            if other.name not in partners_of(end) and self._succeeds(other, record):
+                whole = choices.setdefault(other.origin, self._whole(other.key))
+                if not other.life.partners or whole.choose(other.name):
+                    return [other]
+        return []
+
+    def _may_await_successors(self, record: Record, end: Record) -> bool:
+        """An end of 0.6.0 names no successors, but says if a whole folder went. The next may be arriving."""
+        arriving = (other for other, _ in self._inventory.partial.values() if other.origin == record.origin)
+        is_earlier = (
+            other.life.published_at < end.life.published_at for other in arriving if other != record
+        )
+        return bool(end.life.folder_length) and any(is_earlier)
+
+    def _whole(self, like: ArtifactKey) -> WholeSaves:
+        """Return the choice among the versions that we hold of one author."""
+
+        def versions(name: str) -> list[Record] | None:
+            key = like._replace(name=name)
+            newest = self._catalog.get(key)
+            held = sorted(self._versions.held(key), key=lambda record: -record.sequence)
+            if newest is not None and newest.withdrawn:
+                return [newest, *held]
+            return held if newest is None or self._rules.wanting(newest) else held or None
+
+        return WholeSaves(versions)
 
     def has_thinner_successor(self, record: Record) -> bool:
         """Return whether we hold a later checkpoint of the series that lacks some files of this one."""
@@ -57,8 +105,8 @@ class LastCheckpoints:
         """Return whether `other` comes after `record` in their series."""
         if other.key == record.key:
             return other.sequence > record.sequence
-        if is_bundle(other):
-            return False
+        if is_bundle(other) or (record.life.partners and other.life.published_at <= record.life.published_at):
+            return False  # The file of another rank is of the same series.
         if is_mirrored(record) and is_thinner(other, record):
             return False
         # What its author has published since, and still lists, replaces it whatever the files' times.
@@ -66,3 +114,9 @@ class LastCheckpoints:
         if is_since and not other.life.pinned and not self._catalog.is_unlisted(other.key):
             return True
         return position(other) > position(record)
+
+
+def _is_later_save(old: Record, other: Record) -> bool:
+    """0.6.0 ends a name that shows no successor in another series, and does not say what replaces it."""
+    is_sibling = other.key[:2] == old.key[:2] and is_mirrored(other) and not is_bundle(other)
+    return is_sibling and not is_thinner(other, old) and other.life.published_at > old.life.published_at

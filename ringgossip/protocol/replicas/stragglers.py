@@ -1,8 +1,8 @@
 """Let a slow node finish a checkpoint that expires by count during its download.
 
 If new checkpoints come faster than a node can download one, every download would be cancelled by an expiry.
-So one download per series goes on for as long as it progresses. The guard makes its sources keep that version
-meanwhile, and this node afterwards, until it has a newer one.
+So the downloads of one save per series go on for as long as they progress. The guard makes their sources
+keep those versions meanwhile, and this node afterwards, until it has a newer one.
 """
 
 from typing import Final
@@ -24,18 +24,18 @@ class Stragglers:
         self._catalog = catalog
         self._transfer = transfer
         self._last_checkpoints = last_checkpoints
-        self._finishing: dict[int, Record] = {}  # by series
+        self._finishing: dict[Record, None] = {}
         self._due = NEVER
 
     def ended(self, key: ArtifactKey, now: float) -> Out:
         """Stop the download of an artifact that is no longer listed, unless it may finish."""
         record = self._transfer.under_way(key)
         if record is not None and self._may_finish(record, now):
-            other = self._finishing.get(record.series, record)
-            if other == record or self._transfer.under_way(other.key) != other:
-                self._finishing[record.series] = record
+            others = [other for other in self._finishing if _are_rivals(other, record)]
+            if all(self._transfer.under_way(other.key) != other for other in others):
+                self._finishing[record] = None
                 self._due = min(self._due, now + _CHECK)
-                return [] if other == record else self._stop(other, now)
+                return [effect for other in others for effect in self._stop(other, now)]
         return self._end(key, now)
 
     def _end(self, key: ArtifactKey, now: float) -> Out:
@@ -47,21 +47,21 @@ class Stragglers:
 
     def is_finishing(self, key: ArtifactKey) -> bool:
         """Return whether this artifact's download goes on although it has expired."""
-        return any(record.key == key for record in self._finishing.values())
+        return any(record.key == key for record in self._finishing)
 
     def _may_finish(self, record: Record, now: float) -> bool:
         is_wanted = not is_bundle(record) and self._last_checkpoints.is_last_of_series(record)
         return is_wanted and self._transfer.is_progressing(record, now)
 
     def _stop(self, record: Record, now: float) -> Out:
+        del self._finishing[record]
         return self._end(record.key, now) if self._catalog.is_unlisted(record.key) else []
 
     def wake(self, now: float) -> Out:
         """Give up the downloads that have stalled, and forget those that have ended."""
         out: Out = []
-        for series, record in list(self._finishing.items()):
+        for record in list(self._finishing):
             if not self._may_finish(record, now):
-                del self._finishing[series]
                 out += self._stop(record, now)
         self._due = now + _CHECK if self._finishing else NEVER
         return out
@@ -69,3 +69,9 @@ class Stragglers:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
+
+
+def _are_rivals(one: Record, other: Record) -> bool:
+    """Return whether two versions are of one series, but not of one save, as the files of two ranks are."""
+    is_same_save = one.life.partners and one.life.published_at == other.life.published_at
+    return one != other and one.series == other.series and not is_same_save

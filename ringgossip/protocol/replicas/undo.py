@@ -6,7 +6,8 @@ such a step as `Life.undoable`, and each holder then keeps what it had before:
 - the *previous version* of the name (`Claim.UNDO`);
 - the version that an older file replaced, and the last before each of the author's latest starts
   (`protocol/catalog/going_back.py`);
-- the last checkpoint that the mirror ended in each series. Expiry *sets it aside* instead of removing it.
+- the last save that the mirror ended in each series. What the user has deleted outside a save is a series of
+  its own. Expiry *sets it aside* instead of removing it.
 
 These copies serve `versions`, `wait --version` and `rollback`. They are not delivered, repaired or handed
 over. They go a week after the step, or when the disk, a quota or `keep:` needs their room. A disk that
@@ -16,9 +17,9 @@ refuses games with or without them gains nothing by their removal, so they stay 
 from collections.abc import Iterator
 from typing import Final
 
-from ringgossip.content.checkpoints import step_of
-from ringgossip.content.order import numbers, position
+from ringgossip.content.order import position
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.events import ArtifactSetAside
 from ringgossip.protocol import flag_rows
@@ -33,6 +34,7 @@ _DELAY: Final = 0.5  # seconds to wait, so that one check handles many steps
 _INTERVAL: Final = 30.0
 _NEXT_SAVE: Final = 2  # It takes room for a replica and for a delivered copy.
 _TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
+_ONE_SAVE: Final = 5000  # the same for the files of a save of 0.6.0, which names no partners of new files
 
 
 class Undo:
@@ -159,16 +161,9 @@ class Undo:
         latest = max(ended_at.values())
         together = [record for record in ended if ended_at[record] >= latest - _TOGETHER]
         last = max(together, key=position)
-        # The shards `step-5/rank-0.pt` and `step-5/rank-1.pt` are one series. The counters that they share
-        # are those up to the first that differs from every name that stays, such as `step-6/rank-0.pt`.
-        members = self._context.inventory.of_series(self._ends[last.key].series)
-        staying = [numbers(member.name) for member in members if member.key not in self._ends]
-        counters = numbers(last.name)
-        for length in range(1, len(counters)):
-            step = counters[:length]
-            if all(other[:length] != step for other in staying):
-                return [record for record in together if numbers(record.name)[:length] == step]
-        return [record for record in together if step_of(record.name) == step_of(last.name)]
+        if last.life.partners:
+            return [record for record in together if record == last or _are_of_one_save(record, last)]
+        return [record for record in together if position(last)[0] - position(record)[0] <= _ONE_SAVE]
 
     def _is_too_old(self, record: Record, now: float) -> bool:
         clock = self._context.clock
@@ -210,6 +205,11 @@ class Undo:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
+
+
+def _are_of_one_save(record: Record, other: Record) -> bool:
+    """A program may go on after its save has left, and those files name the earlier ones."""
+    return record.life.published_at == other.life.published_at or record.name in partners_of(other)
 
 
 def _grown(disk: DiskUse, growth: int) -> DiskUse:

@@ -180,6 +180,7 @@ class RollbackRequest(NamedTuple):
     to: int
     origin: str | None = None
     timeout: float = 60.0
+    save: bool = False  # also the files that it was saved with
 
 
 class RolledBack(NamedTuple):

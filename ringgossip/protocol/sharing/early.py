@@ -1,4 +1,4 @@
-"""Decide which files of a shared folder are finished before their settle time.
+"""Decide which files of a shared folder are finished before their settle time. A mirror has `saves.py`.
 
 A zip or safetensors file shows by itself that it is whole, so it may leave once its writer has closed it. But
 the settle time also keeps the files of one save together, and hides those that exist only for a moment. So a
@@ -124,7 +124,7 @@ class EarlyFinish:
             return True
         if not self._has_version(name):  # A run's folder has earlier steps, unlike a new checkpoint's.
             return any(self._has_version(other) and template(other) == series for other in folder)
-        # If the save of another large file is interrupted, `references.py` holds this one back.
+        # Another large file beside it may be saved next.
         large = (other for other in folder if 2 * folder[other].size >= folder[name].size)
         return all(other == name or _is_bystander(other) for other in large)
 

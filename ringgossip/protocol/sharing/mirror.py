@@ -1,16 +1,14 @@
 """Decide what becomes of a name that a program has deleted from a mirrored folder.
 
-`succession.py` says by the names how far it is from being replaced; where they do not show it, `rotations.py`
-may know. Our own copy, usually an open descriptor, takes up the space that the program meant to free, so that
-of a model is released as early as possible:
+`replacing.py` says how far it is from being replaced. Our own copy, usually an open descriptor, takes up the
+space that the program meant to free, so that of a model is released as early as possible:
 
 | the name | it expires | our copy |
 |---|---|---|
 | is replaced, or renamed and safe | now | goes with it |
 | has a successor that no other node has yet | if no other node has or receives it | goes once idle |
 | has only successors that were deleted too | no | goes once idle |
-| has none, or only thinner ones | no | stays: it is the last whole one |
-| has none, but the next score was deleted too | if no other node has or receives it | goes once idle |
+| has none | no | stays: it is the last whole one |
 
 A copy is idle while no node or bucket receives it, or a delta against it. If the disk has no room for the
 next save, all these copies go at once. A program that deletes and saves in one breath is faster than a
@@ -25,52 +23,42 @@ import math
 import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from posixpath import dirname, join
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import Step, checkpoint_of, kin_series, step_of
-from ringgossip.content.order import is_mirrored, mirror_series, position
-from ringgossip.content.pointers import Target, target_of
-from ringgossip.content.record import ArtifactKey, Life, Record
-from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
+from ringgossip.content.order import is_mirrored, mirror_series, template
+from ringgossip.content.pointers import Target
+from ringgossip.content.record import ArtifactKey, Life, Record, series_id
+from ringgossip.content.saves import MAX_NAMED, SavedFile, pack_successors
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.sharing.additions import Additions, folders_above
 from ringgossip.protocol.sharing.folders import PARTLY_DELETED
 from ringgossip.protocol.sharing.ranks import JobSaves
-from ringgossip.protocol.sharing.rotations import Line, Rotations, is_equivalent
+from ringgossip.protocol.sharing.replacing import File, LaterSaves, Standing, Verdict
+from ringgossip.protocol.sharing.saves import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.protocol.sharing.settling import Seen, Settling
-from ringgossip.protocol.sharing.succession import (
-    GRACE,
-    Save,
-    Standing,
-    Verdict,
-    as_whole_steps,
-    before_stumps,
-    family_of,
-    judge,
-    row_of,
-)
 
+GRACE: Final = 5.0  # seconds in which `rm -r` reaches the successors too, or the file is written again
 _NAMES_PER_SECOND: Final = 1000  # paces the passes over a large folder
 _BATCH: Final = 1000  # records signed per pass
 _PILE: Final = 10  # deleted checkpoints at which a plain share is reported
 _SHOWN: Final = 5
 _REPORT_AFTER: Final = 15.0  # seconds since the deletion
 _REPORT_UNSENT_AFTER: Final = 60.0
-_POINTER_GRACE: Final = 30.0  # A program may remove its pointer while it saves.
 _GROWTH: Final = 1.25  # The next save may be this much larger than the last ones.
 
 _NAMED: Final = "a pointer names them"
 _REASONS: Final = {
     Standing.SUCCESSOR_UNSENT: "their successors still need a copy on another node",
-    Standing.SUCCESSOR_DELETED: "nothing in the folder succeeds them",
-    Standing.SUCCESSOR_THINNER: "the later checkpoints lack some of their files",
-    Standing.NO_SUCCESSOR: "nothing in the folder succeeds them",
+    Standing.SUCCESSOR_DELETED: "no later save in the folder replaces them",
+    Standing.NO_SUCCESSOR: "no later save in the folder replaces them",
 }
 
 
@@ -87,7 +75,14 @@ class _Deletion:
     root: bytes
     used_at: float  # when our copy was last found not to be idle
     was_held: bool  # We still had it, so we have been running since its deletion, and know who else has it.
-    was_rotation: bool  # See `Save.was_rotated`.
+    save: Save | None  # the one that it is part of, which may have no files; None while the peer was down
+    replaced_by: list[Record] = field(default_factory=list)  # by bytes
+
+    @property
+    def moment(self) -> float:
+        """What tells it from other deletions of its save. A folder that is never quiet has only one save."""
+        is_endless = self.save is not None and self.save.is_endless
+        return self.at if is_endless else 0.0
 
 
 class Mirror:
@@ -107,7 +102,8 @@ class Mirror:
         self._ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
         self._partly_deleted: list[str] = []  # checkpoint folders
-        self._rotations = Rotations()
+        self._not_found_yet: set[str] = set()  # published by an earlier run, and in no scan since
+        self._additions = Additions()
         self._due = -math.inf
         self.is_tight = False
         self.needed_shares: set[Record] = set()  # deleted, and no later step of their job is safe yet
@@ -124,6 +120,7 @@ class Mirror:
             if is_rollback(record):
                 continue  # The user has brought it back, and not into the folder.
             self._known[record.name] = None
+            self._not_found_yet.add(record.name)
             if not is_mirrored(record):
                 self._unseen.add(record.name)  # Until 0.4.0, `offload` left no mark in the record.
 
@@ -138,6 +135,7 @@ class Mirror:
             del self._deleted[name]
             self._known[name] = None
         self._unseen = {name for name in self._unseen if name not in found}
+        self._not_found_yet = {name for name in self._not_found_yet if name not in found}
         self._from_elsewhere = [record for record in self._from_elsewhere if record.name not in found]
         self._of_lost_trainers = [record for record in self._of_lost_trainers if record.name not in found]
         return [name for name in self._known if name not in found]
@@ -145,12 +143,12 @@ class Mirror:
     def unaccounted(self, settling: Settling, now: float) -> list[Record]:
         """Return the mirrored records, ours and lost trainers', that this mirror does not follow."""
         names = {*settling.seen, *self._known, *self._deleted}
-        families = set(map(family_of, names)) if self._share.kind == "models" else set()
+        patterns = set(map(template, names)) if self._share.kind == "models" else set()
         found = []
         for record in self._query.listed(self._share.kind):
             if record.name in names or not is_mirrored(record) or self._is_protected(record):
                 continue
-            is_lost = family_of(record.name) in families and self._is_abandoned(record, now)
+            is_lost = template(record.name) in patterns and self._is_abandoned(record, now)
             if is_lost or record.origin == self._core.name:
                 found.append(record)
         return found
@@ -215,13 +213,18 @@ class Mirror:
         return self._share.mirror and bool(self._deleted or self._ending)
 
     def scanned(
-        self, settling: Settling, missing: Collection[str], now: float, free: float = math.inf
+        self,
+        settling: Settling,
+        missing: Collection[str],
+        now: float,
+        free: float = math.inf,
+        save: Save | None = None,
     ) -> Decisions:
-        """Take the `absent` names that do not exist, and the free bytes of the folder's disk."""
+        """Take the `absent` names that do not exist, the free bytes of the disk, and the current save."""
         if missing:
-            self._note_deletions(settling, missing, now)
-        if self._share.mirrors_models:
-            self._rotations.scanned(settling, self._deleted, now)
+            self._note_deletions(missing, save or Save(), now)
+        if self._share.mirror:
+            self._note_additions(settling)
         if now < self._due:
             return Decisions([], [])
         self._due = now + (len(self._known) + len(self._deleted)) / _NAMES_PER_SECOND
@@ -235,48 +238,45 @@ class Mirror:
         deleted = self._deleted_records()
         return self._decide(settling, deleted, now, free) if self.may_hold_space else Decisions([], [])
 
-    def _note_deletions(self, settling: Settling, names: Collection[str], now: float) -> None:
-        # What was there at the start may be of a run that has begun again.
-        new = (name for name, seen in settling.seen.items() if not seen.preexisting and name not in names)
-        models = sorted(new, key=settling.modified) if self._share.mirrors_models else []
-        last_saved = {row_of(name): settling.modified(name) for name in models}
+    def _note_additions(self, settling: Settling) -> None:
+        for name in settling.seen:
+            if name not in self._additions.times and (record := self._finished(settling, name)) is not None:
+                self._additions.note(record)
+        if len(self._additions.times) > len(settling.seen) + len(self._deleted):
+            self._additions.keep_only({*settling.seen, *self._deleted})
+
+    def _note_deletions(self, names: Collection[str], save: Save, now: float) -> None:
         for name in names:
             del self._known[name]
-            if (record := self._listed(name)) is not None:
-                self._deleted[name] = _Deletion(
-                    at=now,
-                    root=record.root,
-                    used_at=now,
-                    was_held=self._query.holds(record),
-                    was_rotation=last_saved.get(row_of(name), 0) > record.life.modified_ns,
-                )
+            if (record := self._listed(name)) is None:
+                continue
+            self._additions.note(record)
+            self._deleted[name] = _Deletion(
+                at=now,
+                root=record.root,
+                used_at=now,
+                was_held=self._query.holds(record),
+                save=None if name in self._not_found_yet else save,
+            )
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
         pointers = self._pointers_by_target()
         renamed = [record for record in deleted if self._is_renamed(settling, record)]
         ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
-        ends |= {record: Life(expired=True) for record in deleted if self._is_obsolete(settling, record, now)}
-        ends |= {
-            record: Life(expired=True) for record in deleted if self._is_resharded(settling, record, now)
-        }
         rotated = [record for record in deleted if record not in ends and record.name not in self._unseen]
-        saves, unfinished = self._families_of(settling, rotated)
-        arriving = {family_of(save.record.name) for save in saves if self._query.is_pulled(save.record.root)}
-        singly = self._by_behaviour(settling, saves, judge(saves, unfinished, settling.seen))
-        refused = settling.refused if self._share.mirrors_models else ()
-        verdicts = as_whole_steps(before_stumps(singly, saves, refused))
+        verdicts = list(self._judge(settling, rotated, now)) if rotated else []
         jobs = JobSaves(self._query.listed("models") if verdicts and self._share.mirrors_models else ())
         verdicts = [self._with_other_machines(verdict, jobs, now) for verdict in verdicts]
-        ours = _before_interrupted_saves(settling, verdicts)
+        ours = self._before_interrupted_saves(settling, verdicts)
         self.last_good = list(dict.fromkeys(file for own in ours for file in (own, *jobs.files_of(own))))
         self.stranded = [own for own in ours if jobs.files_of(own) and not self._query.is_held_elsewhere(own)]
         idle = []
         for verdict in verdicts:
-            self._note_use(verdict, arriving, now)
+            self._note_use(verdict, now)
             if _is_named(verdict.records, pointers):
                 self._hold(verdict, _NAMED, now)
             elif self._may_end(verdict, now):
-                ends |= {record: _end(record, verdict.folder, verdict.series) for record in verdict.records}
+                ends |= {record: self._end(settling, record, verdict) for record in verdict.records}
             elif verdict.standing is not Standing.REPLACED:
                 self._hold(verdict, _REASONS[verdict.standing], now)
                 # The machine that has our share may be lost before it has sent its own of the next step.
@@ -284,10 +284,91 @@ class Mirror:
                     self.needed_shares.update(verdict.records)
                 elif self._is_idle(verdict, now):
                     idle += verdict.records
-        is_short = free < _GROWTH * self._size_of_next_save(saves)
+        is_short = free < _GROWTH * _largest_save([*rotated, *self._ending])
         releases = self._releasable(settling, [*rotated, *self._ending] if is_short else idle)
         self._ending |= dict.fromkeys(record for record in rotated if record in ends)
         return Decisions(list(ends.items())[:_BATCH], releases)
+
+    def _judge(self, settling: Settling, deleted: list[Record], now: float) -> Iterator[Verdict]:
+        """Yield a verdict for each group of files that were saved together and deleted together."""
+        present = filter(None, (self._finished(settling, name) for name in settling.seen))
+        files = {record.name: self._file(record) for record in (*present, *deleted)}
+        later = LaterSaves(files.values(), adds_up=self._share.kind != "models")
+        # A folder that changed while the peer was down may be from a backup, and so older than what it lacks.
+        is_down = any(self._deleted[record.name].save is None for record in deleted)
+        saved = (
+            file
+            for name, file in files.items()
+            if name not in settling.seen or not settling.seen[name].preexisting
+        )
+        since_start = LaterSaves(saved if is_down else (), adds_up=self._share.kind != "models")
+        groups: dict[tuple[int, Save | None, float], list[File]] = {}
+        for record in deleted:
+            file, deletion = files[record.name], self._deleted[record.name]
+            groups.setdefault((file.added_at, deletion.save, deletion.moment), []).append(file)
+        for (_, save, _), gone in groups.items():
+            verdict = (since_start if save is None else later).by_pattern(gone)
+            deletion = self._deleted[gone[0].record.name]
+            if verdict.standing <= Standing.SUCCESSOR_UNSENT or save is None:
+                yield verdict
+                continue
+            # The result is kept: by the time of its upload, that save may have been deleted too.
+            if not deletion.replaced_by and now >= deletion.at + GRACE and save.files.keys() <= files.keys():
+                beside = map(files.__getitem__, _may_replace_by_bytes(settling, save, verdict.records))
+                deletion.replaced_by = later.by_bytes(gone, beside, save.lacking)
+            yield self._by_bytes(verdict, deletion.replaced_by) if deletion.replaced_by else verdict
+
+    def _by_bytes(self, verdict: Verdict, successors: list[Record]) -> Verdict:
+        current = (self._query.record(record.key) or record for record in successors)
+        is_copied = all(record.life.expired or self._is_copied(record) for record in current)
+        standing = Standing.REPLACED if is_copied else Standing.SUCCESSOR_UNSENT
+        return Verdict(verdict.records, standing, successors, is_by_pattern=False)
+
+    def _file(self, record: Record) -> File:
+        self._additions.note(record)
+        return File(
+            record=record,
+            added_at=self._additions.times[record.name],
+            home=self._additions.home_of(record.name),
+            is_deleted=record.name in self._deleted,
+            is_copied=self._is_copied(record),
+        )
+
+    def _end(self, settling: Settling, record: Record, verdict: Verdict) -> Life:
+        """Holders keep the last deleted save of each series for `rollback` (`replicas/undo.py`)."""
+        if self._is_outside_a_save(settling, record, verdict):
+            series = series_id(record.kind, f"\0\0{record.name}")  # It may be a mistake, so it is kept.
+        elif verdict.is_by_pattern:
+            series = record.series or mirror_series(record.kind, record.name)
+        else:
+            top = record.name.removesuffix("/")
+            sibling = dirname(top) if dirname(top) == dirname(verdict.successors[0].name) else ""
+            series = mirror_series(record.kind, join(sibling, "\0"))  # Otherwise each name would be the last.
+        partners = pack_successors(record.name, map(SavedFile.of, verdict.successors[:MAX_NAMED]))
+        return Life(expired=True, series=series, parts=record.life.parts, partners=partners)
+
+    def _is_outside_a_save(self, settling: Settling, record: Record, verdict: Verdict) -> bool:
+        deletion = self._deleted[record.name]
+        if deletion.save is None or deletion.save.files or deletion.save.sent:
+            return False
+        found = (
+            settling.seen[new.name].first_found for new in verdict.successors[:1] if new.name in settling.seen
+        )
+        return all(abs(found_at - deletion.at) > LONGEST_WAIT for found_at in found)
+
+    def _before_interrupted_saves(self, settling: Settling, verdicts: list[Verdict]) -> list[Record]:
+        """Return the deleted checkpoints after which there are only thinner, cut or unfinished ones."""
+        last = [verdict.records for verdict in verdicts if verdict.standing is Standing.NO_SUCCESSOR]
+        latest: dict[str, float] = {}  # by pattern
+        for name in settling.seen if last else ():
+            added_at = math.inf if settling.why_withheld(name) else self._additions.times.get(name, 0)
+            latest[template(name)] = max(added_at, latest.get(template(name), 0))
+        return [
+            record
+            for records in last
+            if any(latest.get(template(old.name), 0) > self._additions.times[old.name] for old in records)
+            for record in records
+        ]
 
     def _is_copied(self, record: Record) -> bool:
         return self._query.is_safe(record, Purpose.ROTATION)
@@ -298,51 +379,12 @@ class Mirror:
         def may_be_copied(record: Record) -> bool:
             return self._is_copied(record) or self._query.is_living(record.origin, now)
 
-        if verdict.standing > Standing.SUCCESSOR_UNSENT or verdict.series or verdict.saves[0].was_rotated:
+        if verdict.standing > Standing.SUCCESSOR_UNSENT or not verdict.is_by_pattern:
             return verdict  # It stays anyway, or its name has no order.
         if all(jobs.is_replaced(record, self._is_copied) for record in verdict.records):
             return verdict
         is_coming = all(jobs.is_replaced(record, may_be_copied) for record in verdict.records)
-        return verdict._replace(
-            standing=Standing.SUCCESSOR_UNSENT if is_coming else Standing.SUCCESSOR_THINNER
-        )
-
-    def _by_behaviour(
-        self, settling: Settling, saves: list[Save], verdicts: Iterable[Verdict]
-    ) -> Iterator[Verdict]:
-        """Judge the models again for which the names show no successor in the folder."""
-        copied = sorted((save.record for save in saves if save.is_copied), key=position)
-        last_copied = {self._rotations.line_of(record.name): record for record in copied}
-        for by_name in verdicts:
-            records = by_name.records
-            # Files that have replaced each other were never one checkpoint, so holders need no such folder.
-            verdict = by_name._replace(folder="") if self._rotations.have_rotated(records) else by_name
-            is_open = verdict.standing in (Standing.NO_SUCCESSOR, Standing.SUCCESSOR_DELETED)
-            is_by_score = not by_name.folder and verdict.saves[0].was_rotated  # `succession.py` follows it.
-            if is_by_score or not is_open or not all(map(is_mirrored, records)):
-                yield verdict
-            else:
-                standing = max(self._standing_in_line(settling, record, last_copied) for record in records)
-                is_rotated = standing is not Standing.NO_SUCCESSOR
-                yield (
-                    Verdict(verdict.saves, standing, verdict.folder, series=kin_series)
-                    if is_rotated
-                    else verdict
-                )
-
-    def _standing_in_line(
-        self, settling: Settling, record: Record, last_copied: Mapping[Line | None, Record]
-    ) -> Standing:
-        line = self._rotations.line_of(record.name)
-        newest = None if line is None else self._finished(settling, line.newest)
-        if newest is None or not is_equivalent(newest, record):
-            return Standing.NO_SUCCESSOR
-        copied = last_copied.get(line, record)  # Rotation may be faster than the link.
-        if position(copied) > position(record) and is_equivalent(copied, record):
-            return Standing.REPLACED
-        return (
-            Standing.REPLACED if self._query.is_safe(newest, Purpose.ROTATION) else Standing.SUCCESSOR_UNSENT
-        )
+        return verdict._replace(standing=Standing.SUCCESSOR_UNSENT if is_coming else Standing.NO_SUCCESSOR)
 
     def _pointers_by_target(self) -> dict[str, set[ArtifactKey]]:
         pointers: dict[str, set[ArtifactKey]] = {}
@@ -351,66 +393,42 @@ class Mirror:
                 pointers.setdefault(target.name, set()).add(key)
         return pointers
 
-    def _is_obsolete(self, settling: Settling, pointer: Record, now: float) -> bool:
-        """Return whether a deleted pointer would only keep a later save of its target from the readers."""
-        target = target_of(pointer)
-        if target is None or now < self._deleted[pointer.name].at + _POINTER_GRACE:
-            return False
-        saved = self._finished(settling, target.name) or self._finished(settling, f"{target.name}/")
-        if saved is None or self._share.after:  # With `after:`, a missing marker means an unfinished save.
-            return False
-        return not saved.root.hex().startswith(target.root) and self._query.is_safe(saved, Purpose.ROTATION)
-
-    def _is_resharded(self, settling: Settling, old: Record, now: float) -> bool:
-        """Return whether a model is safe in another number of files. A loader may prefer the deleted ones."""
-        index = index_of(old.name) or f"{old.name}.index.json"
-        if not index.endswith(INDEXES) or not is_mirrored(old) or now < self._deleted[old.name].at + GRACE:
-            return False
-        listed = self._finished(settling, index)
-        save = None if listed is None else save_of(listed)
-        names = (
-            [index.removesuffix(".index.json")] if save is None else [index, *shard_names(index, save.shards)]
-        )
-        return all(
-            new is not None
-            and new.life.published_at > old.life.published_at
-            and self._query.is_safe(new, Purpose.ROTATION)
-            for new in (self._finished(settling, name) for name in names)
-        )
-
-    def _note_use(self, verdict: Verdict, arriving: Collection[str], now: float) -> None:
-        """Restart the idle time of the copies that have a use. `arriving` are the families in transfer."""
-        is_last_whole = verdict.standing >= Standing.SUCCESSOR_THINNER and not verdict.is_outscored
-        for save in verdict.saves:
-            is_delta_base = save.is_copied and family_of(save.record.name) in arriving
-            if is_last_whole or is_delta_base or self._query.is_pulled(save.record.root):
-                self._deleted[save.record.name].used_at = now
+    def _note_use(self, verdict: Verdict, now: float) -> None:
+        """Restart the idle time of the copies that have a use."""
+        is_successor_arriving = any(self._query.is_pulled(record.root) for record in verdict.successors)
+        for record in verdict.records:
+            is_delta_base = is_successor_arriving and self._is_copied(record)
+            is_last_whole = verdict.standing is Standing.NO_SUCCESSOR
+            if is_last_whole or is_delta_base or self._query.is_pulled(record.root):
+                self._deleted[record.name].used_at = now
 
     def _is_idle(self, verdict: Verdict, now: float) -> bool:
         return all(now >= self._deleted[record.name].used_at + GRACE for record in verdict.records)
 
+    def _deleted_at(self, verdict: Verdict) -> float:
+        return max(self._deleted[record.name].at for record in verdict.records)
+
     def _may_end(self, verdict: Verdict, now: float) -> bool:
-        if now < verdict.deleted_at + GRACE:
+        if verdict.standing is Standing.REPLACED and self._is_rotation(verdict):
+            return True
+        if now < self._deleted_at(verdict) + GRACE:
             return False
-        if verdict.standing is not Standing.SUCCESSOR_UNSENT and not verdict.is_outscored:
+        if verdict.standing is not Standing.SUCCESSOR_UNSENT:
             return verdict.standing is Standing.REPLACED
         # Otherwise a slow node would fall ever further behind.
         is_received = any(self._query.is_pulled(record.root) for record in verdict.records)
-        return not is_received and any(map(self._has_reached_nobody, verdict.saves))
+        return not is_received and any(map(self._has_reached_nobody, verdict.records))
 
-    def _has_reached_nobody(self, save: Save) -> bool:
-        holders = set(self._query.confirmed_holders(save.record)) - {self._core.me}
-        return self._deleted[save.record.name].was_held and not (holders or save.is_copied)
+    def _is_rotation(self, verdict: Verdict) -> bool:
+        """Return whether files were deleted in the middle of a save that has left, and so not by `rm -r`."""
+        save = self._deleted[verdict.records[0].name].save
+        if save is None or not save.sent or self._deleted_at(verdict) > save.sent_at + GRACE:
+            return False
+        return self._deleted.keys().isdisjoint(save.sent) and not save.lacking
 
-    def _size_of_next_save(self, saves: list[Save]) -> int:
-        """Estimate it from the largest step of each family. A program may save several, and several ranks."""
-        steps: Counter[tuple[str, str]] = Counter()
-        for record in dict.fromkeys([*(save.record for save in saves), *self._ending]):
-            steps[family_of(record.name), step_of(record.name)] += record.size
-        largest: dict[str, int] = {}
-        for (family, _), size in steps.items():
-            largest[family] = max(size, largest.get(family, 0))
-        return sum(largest.values())
+    def _has_reached_nobody(self, record: Record) -> bool:
+        holders = set(self._query.confirmed_holders(record)) - {self._core.me}
+        return self._deleted[record.name].was_held and not (holders or self._is_copied(record))
 
     def _releasable(self, settling: Settling, records: list[Record]) -> list[Record]:
         """Keep other kinds, whose files do not repeat each other, and renamed files, which take no space."""
@@ -420,31 +438,6 @@ class Mirror:
         return [record for record in held if record.name not in settling.renames.pending]
 
     # --- what is in the folder --------------------------------------------------------------------
-
-    def _families_of(self, settling: Settling, deleted: list[Record]) -> tuple[list[Save], dict[str, float]]:
-        """Return the saves of the deleted names' families, and when their unfinished files were found."""
-        families = {family_of(record.name) for record in deleted}
-        saves = [self._save(record, self._deleted[record.name].at) for record in deleted]
-        unfinished = {}
-        for name, seen in settling.seen.items() if families else ():
-            if family_of(name) not in families or name in self._deleted:
-                continue
-            if (finished := self._finished(settling, name)) is not None:
-                saves.append(self._save(finished, seen.first_found))
-            elif self._is_unfinished(seen) and not name.endswith("/") and name not in settling.refused:
-                unfinished[name] = seen.first_found
-        return saves, unfinished
-
-    def _save(self, record: Record, since: float) -> Save:
-        is_copied = self._query.is_safe(record, Purpose.ROTATION)
-        deletion = self._deleted.get(record.name)
-        return Save(
-            record,
-            is_deleted=deletion is not None,
-            since=since,
-            is_copied=is_copied,
-            was_rotated=deletion is not None and deletion.was_rotation,
-        )
 
     def _is_renamed(self, settling: Settling, record: Record) -> bool:
         """Return whether a deleted name's content is safe under a new name."""
@@ -471,7 +464,7 @@ class Mirror:
 
     def _hold(self, verdict: Verdict, reason: str, now: float) -> None:
         is_usual = reason == _REASONS[Standing.SUCCESSOR_UNSENT]
-        if now >= verdict.deleted_at + (_REPORT_UNSENT_AFTER if is_usual else _REPORT_AFTER):
+        if now >= self._deleted_at(verdict) + (_REPORT_UNSENT_AFTER if is_usual else _REPORT_AFTER):
             self._held.setdefault(reason, []).extend(record.name for record in verdict.records)
 
     def problems(self) -> list[Problem]:
@@ -527,29 +520,28 @@ class Mirror:
         return f"`ringgossip expire {shlex.quote(str(self._share.folder))}` deletes their last copies"
 
 
+def _may_replace_by_bytes(settling: Settling, save: Save, deleted: list[Record]) -> list[str]:
+    """Only a new name replaces `step-5`: a trainer may delete it to make room while `last` is overwritten."""
+    names = [name for name in save.files if name in settling.seen]
+    if all(template(record.name) == record.name for record in deleted):
+        return names
+    return [name for name in names if settling.seen[name].first_found >= save.began_at]
+
+
 def _lacks_room_for_a_save(settling: Settling, free: float) -> bool:
     """Return whether the folder's largest save would not fit again."""
-    sizes = {name: seen.signature.size for name, seen in settling.seen.items()}
-    if free >= _GROWTH * sum(sizes.values()):
+    if free >= _GROWTH * sum(seen.signature.size for seen in settling.seen.values()):
         return False
-    steps: Counter[str] = Counter()
-    for name, size in sizes.items():
-        steps[step_of(name)] += size
-    return free < _GROWTH * max(steps.values(), default=0)
+    saves = by_quiet_moments({name: settling.modified(name) for name in settling.seen}, GRACE)
+    sizes = (sum(settling.seen[name].signature.size for name in names) for names in saves)
+    return free < _GROWTH * max(sizes, default=0)
 
 
-def _before_interrupted_saves(settling: Settling, verdicts: list[Verdict]) -> list[Record]:
-    """Return the deleted checkpoints after which there are only thinner, refused or unfinished ones."""
-    failed = [Step.of(settling.share.kind, name) for name in (*settling.refused, *settling.unfinished)]
-    records = []
-    for verdict in verdicts:
-        if verdict.standing is Standing.SUCCESSOR_THINNER:
-            records += verdict.records
-        elif verdict.standing is Standing.NO_SUCCESSOR and not verdict.is_outscored:
-            steps = [Step.of(record.kind, record.name) for record in verdict.records]
-            has_failed = any(later.succeeds(step) for later in failed for step in steps)
-            records += verdict.records if has_failed else []
-    return records
+def _largest_save(records: Iterable[Record]) -> int:
+    sizes: Counter[int] = Counter()
+    for record in dict.fromkeys(records):
+        sizes[record.life.published_at] += record.size
+    return max(sizes.values(), default=0)
 
 
 def _some(names: list[str]) -> str:
@@ -560,16 +552,12 @@ def _some(names: list[str]) -> str:
 def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -> bool:
     """Return whether a pointer names one of these records, and would not end together with them."""
     keys = {record.key for record in records}
-    names = (name for record in records for name in (record.name, checkpoint_of(record.name)))
+    names = (name for record in records for name in (record.name, *folders_above(record.name)))
     return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
-
-
-def _end(record: Record, folder: str = "", series_of: Callable[[Record], int] | None = None) -> Life:
-    series = series_of(record) if series_of else record.series or mirror_series(record.kind, record.name)
-    return Life(expired=True, series=series, parts=record.life.parts, folder_length=len(folder))
 
 
 def _end_of_renamed(record: Record) -> Life:
     if record.life.versions > 1:
         return Life(renamed=True)  # The name keeps its history.
-    return _end(record)._replace(renamed=True)
+    series = record.series or mirror_series(record.kind, record.name)
+    return Life(expired=True, series=series, parts=record.life.parts, renamed=True)

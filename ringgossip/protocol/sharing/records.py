@@ -16,10 +16,11 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import with_facts
-from ringgossip.content.order import template
+from ringgossip.content.order import is_mirrored, template
 from ringgossip.content.parts import yields_to
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
+from ringgossip.content.sidecars import is_bundle
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -57,10 +58,15 @@ class ShareRecords:
         key = ArtifactKey(self._share.kind, self._core.name, name)
         return None if self._query.is_unlisted(key) else self._query.record(key)
 
-    def is_rolled_back(self, name: str) -> bool:
-        """Return whether our listed version of a name is from `rollback`, and not from a file."""
-        record = self.listed(name)
-        return record is not None and is_rollback(record)
+    def mirrored(self) -> Iterator[Record]:
+        """Yield the listed files that any mirror of this kind has published."""
+        listed = filter(is_mirrored, self._query.listed(self._share.kind))
+        return (record for record in listed if not (is_bundle(record) or is_rollback(record)))
+
+    def holders_of_all(self, records: list[Record]) -> list[str]:
+        """Return the other nodes that have all these versions, or later ones."""
+        holders = set.intersection(*(set(self._query.confirmed_holders(record)) for record in records))
+        return sorted(filter(None, map(self._query.name_of, holders - {self._core.me})))
 
     def counting(self, name: str) -> Record | None:
         """Return the latest version of a name, by any author."""
@@ -106,10 +112,6 @@ class ShareRecords:
             seen = settling.seen.get(file)
             if seen is None or not seen.preexisting:
                 del self._leftovers[name]
-
-    def instead_of_leftover(self, name: str) -> Target | None:
-        """Return our version of a name whose file is a leftover; None for any other file."""
-        return self.as_target(name) if name in self._leftovers else None
 
     def unpublished_leftovers(self) -> Iterator[str]:
         """Yield the leftovers that may exist only here. The user has rejected those that were rolled back."""

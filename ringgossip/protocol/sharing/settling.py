@@ -8,7 +8,8 @@ the store, which takes it if it is a database or has only grown. A file whose ve
 times is in doubt: it is hashed again when it comes to rest, and when its writer closes it.
 
 A whole zip or safetensors file usually needs no settle time: see `early.py`. A model whose writer has only
-paused needs more. Some programs never close their files, so that wait is limited.
+paused needs more. Some programs never close their files, so that wait is limited. In a mirror, `saves.py`
+decides instead about all files that are part of a save.
 """
 
 import math
@@ -53,6 +54,8 @@ class Seen:
     not_before: float = 0.0
     waited: bool = False  # a listed name above or below it has kept it from being published
     is_stump: bool = False  # it was refused as the remains of an interrupted save
+    is_cut: bool = False  # it failed any check of its content
+    left_at: float | None = None  # when its save left, if that was too large for one batch
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     last_found: float = 0.0  # the time of the last scan that found it
@@ -68,6 +71,11 @@ class Seen:
 
     def __post_init__(self) -> None:
         self.changed_at = self.first_found = self.since
+
+    def take_as_finished(self) -> None:
+        """Have its next publication read the state that the last scan found."""
+        self.reading = self.reading._replace(finished=(self.signature.size, self.signature.mtime))
+        self.unsettled_since = math.inf
 
     @property
     def is_in_doubt(self) -> bool:
@@ -87,9 +95,17 @@ class Marks:
     """What the last scan has found out besides signatures; by default, nothing."""
 
     closed: Collection[str] = ()  # the files in doubt that have no writer
-    being_written: Collection[str] = ()  # the unpublished models that have a writer
+    being_written: Collection[str] = ()  # the unpublished files that have a writer
     forms: Mapping[str, Form] = {}  # of the closed files that may be finished early
-    pointers: Mapping[str, str] = {}  # the text of each file that may be a pointer (`references.py`)
+    # Of a mirror's unpublished files:
+    without_writer: Collection[str] = ()
+    may_be_logs: Collection[str] = ()  # They have no checkpoint's format.
+    databases: Collection[str] = ()
+    deliveries: Collection[str] = ()  # `deliver:` has put them there.
+
+    def paths_of(self, name: str) -> list[str]:
+        """Return the files of a folder that is one artifact; for a file, only itself."""
+        return [name]
 
     def is_marked(self, name: str, signature: Signature) -> bool:
         """Return whether the writer has shown that this state of the file is final."""
@@ -110,6 +126,8 @@ class Settling:
         self.seen: dict[str, Seen] = {}
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
         self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes
+        self.held: Mapping[str, str] = {}  # the same, for the files that were saved with a cut one
+        self.logs: Collection[str] = ()  # of a mirror
         self.pacers: dict[str, SnapshotPacer] = {}  # of live databases
         self.renames = Renames()
         self.scanned_at = -math.inf  # when the last completed scan began
@@ -118,6 +136,7 @@ class Settling:
         self.scanner = scanner
         self._live = KINDS[share.kind].has_games
         self._appends = KINDS[share.kind].appends and not share.after
+        self._finishes_singly = share.finishes_early and not share.sends_saves
         self._unsettled: list[str] = []  # the files that never settle, as of the last scan
         self._early = EarlyFinish(share.settle_seconds, lambda name: self.seen[name].done is not None)
 
@@ -137,14 +156,17 @@ class Settling:
     def changes(self) -> Iterator[tuple[str, float]]:
         """Yield each file that waits for publication, with the time of its oldest unpublished change."""
         waiting = (name for name, seen in self.seen.items() if seen.done != seen.signature)
-        return ((name, self.seen[name].changed_at) for name in waiting if name not in self.unfinished)
+        return ((name, self.seen[name].changed_at) for name in waiting if not self._stays(name))
 
     def is_untried(self, name: str, signature: Signature) -> bool:
         """Return whether a file still has this signature, and awaits the first attempt to publish it so."""
         seen = self.seen.get(name)
-        if seen is None or seen.signature != signature or name in self.unfinished:
+        if seen is None or seen.signature != signature or self._stays(name):
             return False
         return seen.done != signature and max(seen.tried_at, seen.done_at) < seen.since
+
+    def _stays(self, name: str) -> bool:
+        return name in self.unfinished or name in self.held
 
     def never_settles(self, name: str) -> bool:
         """Return whether a file has kept changing for so long that `status` reports it."""
@@ -154,20 +176,23 @@ class Settling:
         """Return why a file is not published as it is now; empty if it is, or may yet be."""
         seen = self.seen.get(name)
         is_final = seen is not None and seen.done == seen.signature
-        return self.refused.get(name, "") if is_final else self.unfinished.get(name, "")
+        return (
+            self.refused.get(name, "") if is_final else self.unfinished.get(name) or self.held.get(name, "")
+        )
 
     def can_finish(self, names: Iterable[str], deadline: float) -> bool:
         """Return whether any of these files may still be published before `deadline`."""
         settle = 0.0 if self._live else self.share.settle_seconds
-        files = (self.seen[name] for name in names if not self._is_abandoned(name))
+        files = (self.seen[name] for name in names if not (self._is_abandoned(name) or name in self.held))
         start = attrgetter("first_found" if self._appends else "since")
         return any(seen.busy or seen.scans < 2 or start(seen) + settle < deadline for seen in files)
 
     def skipped(self, limit: int) -> dict[str, str]:
         """Return name -> reason for the files that were refused or never settle."""
-        unsettled = {name: self._why_unsettled(name) for name in self._unsettled[:limit]}
+        changing = (name for name in self._unsettled if name not in self.logs)
+        unsettled = {name: self._why_unsettled(name) for name in islice(changing, limit)}
         unsettled |= {name: why for name, why in self.unfinished.items() if self._is_abandoned(name)}
-        return dict(islice(self.refused.items(), limit)) | unsettled
+        return dict(islice(self.refused.items(), limit)) | unsettled | dict(islice(self.held.items(), limit))
 
     def _why_unsettled(self, name: str) -> str:
         if name.endswith("/"):
@@ -187,10 +212,10 @@ class Settling:
         settling = []
         for name, signature in found.items():
             self._observe(name, signature, now).scans += not is_extra
-        early = self._finished_early(found, now) if self.share.finishes_early else ()
+        early = self._finished_early(found, now) if self._finishes_singly else ()
         for name, signature in found.items():
             seen = self.seen[name]
-            if not self._may_try(name, seen, now) or self._has_paused_writer(name, seen, now):
+            if not self.may_try(name, now) or self._has_paused_writer(name, seen, now):
                 continue
             reading = self._reading(name, seen, now, is_early=name in early)
             if reading is not None:
@@ -242,7 +267,9 @@ class Settling:
         seen.last_found = now
         return seen
 
-    def _may_try(self, name: str, seen: Seen, now: float) -> bool:
+    def may_try(self, name: str, now: float) -> bool:
+        """Return whether a file needs a publication, and neither an attempt nor a pause is in the way."""
+        seen = self.seen[name]
         if seen.busy or name in self.unfinished:
             return False
         if seen.done == seen.signature and not seen.is_in_doubt:

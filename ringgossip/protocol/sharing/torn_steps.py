@@ -12,8 +12,15 @@ from collections.abc import Iterable, Mapping
 from posixpath import basename, dirname
 
 from ringgossip._base.text import names_text
-from ringgossip.content.checkpoints import Step, is_log, is_shard, is_step_folder, step_of, step_of_file
-from ringgossip.content.joint_saves import optimizer_stem
+from ringgossip.content.checkpoints import (
+    Step,
+    is_log,
+    is_shard,
+    is_step_folder,
+    optimizer_stem,
+    step_of,
+    step_of_file,
+)
 from ringgossip.content.order import numbers, template
 from ringgossip.content.parts import is_note, is_thinner
 from ringgossip.content.record import Record

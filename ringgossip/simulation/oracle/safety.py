@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import dropwhile
 
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import ArtifactKey, Record
@@ -119,11 +120,14 @@ class Oracle:
         ledger.rotated.add(record)
         if record in ledger.offloaded or (record.origin, record.key) in self.pins:
             raise Violation("nothing_lost", "a mirror ended a pinned or offloaded name", label(record))
-        later = [
+        # A step is later if it was published later. Of those that were found together, the higher one is.
+        since_its_first = dropwhile(lambda one: one.key != record.key, ledger.versions)
+        alike = (
             one
             for one in ledger.versions
-            if one.key != record.key and (one.root == record.root or _step(one.key.name) > _step(record.name))
-        ]
+            if one.root == record.root or _step(one.key.name) > _step(record.name)
+        )
+        later = [one for one in (*since_its_first, *alike) if one.key != record.key]
         is_rotated = record.name not in files and any(files.get(one.key.name) == one.root for one in later)
         is_replaced = any(one.receivers.keys() - {record.origin} for one in later)
         was_safe = self.is_calm and is_safe(ledger.version_of[record].receivers, record.origin)

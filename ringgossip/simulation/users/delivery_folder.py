@@ -100,6 +100,6 @@ class DeliveryFolder:
             oracle.handed_out(self._node.name, record, EPOCH + self._world.now, delivered=True)
 
     def _fetch_older_version(self, planner: Planner, slot: Slot, found: list[tuple[Record, object]]) -> None:
-        if request := planner.older_version(slot, found):
+        if request := planner.older_version(slot, found, self._node.clock()):
             self._witness.oracle.fetched.add((self._node.name, slot.name))
             self._user.request("deliver", request)

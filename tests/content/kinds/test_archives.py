@@ -94,7 +94,13 @@ def test_an_empty_model_is_refused(tmp_path: Path) -> None:
     path.touch()
     with pytest.raises(ArtifactRefused, match="is empty"):
         models.inspect_source(path)
-    assert models.check_arrival(path) == "it is empty"
+
+
+def test_an_empty_marker_is_no_model_and_passes(tmp_path: Path) -> None:
+    path = tmp_path / "READY"
+    path.touch()
+    models.inspect_source(path)
+    assert models.check_arrival(path) is None
 
 
 @pytest.mark.parametrize("keep", [0, 1, 3, 100, 1_000, 4_000, -1, -22, -200])

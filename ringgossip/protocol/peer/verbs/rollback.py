@@ -1,7 +1,8 @@
-"""`rollback`: publish the content of an older version, and its sidecars or shards, as the next version."""
+"""`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version."""
 
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
+from ringgossip.content.saves import SavedFile, pack_save, partners_of
 from ringgossip.content.shards import save_of, shard_names, shards_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_listed_sidecars, is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
@@ -33,7 +34,7 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
         targets.append((yield from _target(m, file, sequence, deadline)))
     results = []
     for target in sorted(targets, key=lambda record: record.size):
-        results.append((yield from _roll_back_to(m, ticket, target, deadline)))
+        results.append((yield from _roll_back_to(m, ticket, target, deadline, with_save=request.save)))
     warnings = tuple(warning for result in results for warning in result.warnings)
     return results[-1]._replace(warnings=warnings)  # The largest file stands for a folder.
 
@@ -56,14 +57,17 @@ def _target(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Rec
     return target
 
 
-def _roll_back_to(m: Machines, ticket: int, target: Record, deadline: float) -> Task[RolledBack]:
+def _roll_back_to(
+    m: Machines, ticket: int, target: Record, deadline: float, *, with_save: bool
+) -> Task[RolledBack]:
     kind = target.kind
     name = target.name
     sequence = target.sequence
-    shards = yield from _changed_shards(m, target, deadline)
-    current = m.catalog.latest(kind, target.name) or target
-    if _counts(m, target) and not shards:
-        return RolledBack(current, unchanged=True)
+    others = yield from _changed_shards(m, target, deadline)
+    if with_save:
+        others = list(dict.fromkeys([*others, *(yield from _changed_partners(m, target, deadline))]))
+    if _counts(m, target) and not others:
+        return RolledBack(m.catalog.latest(kind, name) or target, unchanged=True)
     named = target_of(target)
     listed = [] if named is None else m.choice.listed(Slot(named.kind, "", named.name))
     if named is not None and not any(record.root.hex().startswith(named.root) for record in listed):
@@ -81,13 +85,18 @@ def _roll_back_to(m: Machines, ticket: int, target: Record, deadline: float) -> 
             f"cannot roll {kind} {name} back to version {sequence}: {m.name} may not read it, so no node "
             "would complete the rollback; run it on a node that may"
         )
-    for record in (target, *shards):
+    for record in (target, *others):
         yield from _fetch_if_only_in_bucket(m, record, deadline)
-    warnings = yield from _roll_back_sidecars(m, ticket, target, deadline)
-    answer = yield from _publish(m, ticket, target, current, deadline)
-    for shard in shards:  # They follow their index, which makes receivers wait for all of them.
-        warnings += yield from _roll_back_sidecars(m, ticket, shard, deadline)
-        yield from _publish(m, ticket, shard, m.catalog.latest(kind, shard.name) or shard, deadline)
+    # Readers place the files of a save in the order of their times, so `latest` has to be signed last again.
+    files = sorted((target, *others), key=lambda record: record.life.modified_ns)
+    partners = pack_save([SavedFile.of(record) for record in files])
+    warnings: tuple[str, ...] = ()
+    answers = {}
+    for file in files:
+        warnings += yield from _roll_back_sidecars(m, ticket, file, deadline)
+        replaced = m.catalog.latest(kind, file.name) or file
+        answers[file] = yield from _publish(m, ticket, file, replaced, deadline, partners[file.name])
+    answer = answers[target]
     return RolledBack(answer.record, answer.unchanged, warnings)
 
 
@@ -134,6 +143,25 @@ def _changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Re
     return [shard for shard in shards if not _counts(m, shard)]
 
 
+def _changed_partners(m: Machines, target: Record, deadline: float) -> Task[list[Record]]:
+    """Return the other versions of a save, except those that count already."""
+    save = {target.name: target}
+    missing = dict(partners_of(target))
+    while missing:
+        name, root = missing.popitem()
+        available = yield from versions.find(m, Slot(target.kind, target.origin, name), deadline)
+        fitting = [record for record, _ in available if record.root.startswith(root)]
+        if not fitting:
+            raise OperationFailed(
+                f"cannot roll back to the save of {target.key.text}@{target.sequence}: no living member "
+                f"holds its {name}; see `ringgossip versions`, or roll back single files without --save"
+            )
+        # The same bytes may have been in several saves.
+        save[name] = min(fitting, key=lambda record: abs(record.life.published_at - target.life.published_at))
+        missing |= {other: root for other, root in partners_of(save[name]).items() if other not in save}
+    return [record for record in save.values() if record != target and not _counts(m, record)]
+
+
 def _require_shards_rolled_back(m: Machines, index: Record) -> None:
     """Refuse an index that names no save, like those of 0.5.0, if the user would get the current weights."""
     current = m.catalog.latest(index.kind, index.name)
@@ -159,9 +187,11 @@ def _is_available(m: Machines, record: Record) -> bool:
     return any(version == record for version, _ in m.history.available(record.key))
 
 
-def _publish(m: Machines, ticket: int, target: Record, current: Record, deadline: float) -> Task[Published]:
+def _publish(
+    m: Machines, ticket: int, target: Record, current: Record, deadline: float, partners: bytes = b""
+) -> Task[Published]:
     # The negative ticket routes the answer to this task.
-    out = on_records.roll_back(m, -ticket, target, current, m.tasks.now)
+    out = on_records.roll_back(m, -ticket, target, current, m.tasks.now, partners)
     answer: Published | PublishRefused | None = yield Pause(out, deadline, awaits_result=True)
     if answer is None:
         raise TimedOut(f"{target.kind} {target.name} is not rolled back yet: its record is not on disk")

@@ -1,0 +1,154 @@
+"""How records state what was saved together, and which versions therefore make whole saves.
+
+Weights load beside the optimizer state of another step without any error. Only the author can observe that
+two files belong together (`protocol/sharing/saves.py`), so it states that once, in `Life.partners`:
+
+- A version names the other files of its save.
+- The end of a deleted name names the files that replace it.
+
+A record has room for about a dozen. So each names the next file of its save, the last one names the first,
+and the rest of the room goes to the largest files, which arrive last. Following partners reaches them all.
+
+    partners = for each: 4 bytes of its root, its name in UTF-8, a slash
+
+The name of a file in the record's own folder is only its last component. Any other name is written whole,
+with a backslash before it and in place of each slash. No name contains one, so 0.6.0 ignores such a partner.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
+from itertools import islice
+from posixpath import basename, dirname, join
+from typing import Final, NamedTuple
+
+from ringgossip.content.record import Record
+
+_ROOT_BYTES: Final = 4
+_PARTNER: Final = re.compile(rb"(.{%d})([^/]+)/" % _ROOT_BYTES, re.DOTALL)
+_MAX_BYTES: Final = 400  # A record has 1,000.
+MAX_NAMED: Final = 32  # Of this many of the largest files, a record names those that fit.
+_WHOLE_NAME: Final = "\\"
+
+Partners = Mapping[str, bytes]  # the start of a root, by name
+
+
+class SavedFile(NamedTuple):
+    """One content of a name."""
+
+    name: str
+    root: bytes
+    size: int
+
+    @classmethod
+    def of(cls, record: Record) -> "SavedFile":
+        return cls(record.name, record.root, record.size)
+
+
+def pack_save(files: Sequence[SavedFile]) -> dict[str, bytes]:
+    """Return `Life.partners` for each file of one save."""
+    largest = _largest(files)
+    following = [*files[1:], *files[:1]]
+    return {file.name: _pack(file.name, [after, *largest]) for file, after in zip(files, following)}
+
+
+def pack_successors(name: str, files: Iterable[SavedFile]) -> bytes:
+    """Return `Life.partners` for the end of a name that these files replace."""
+    return _pack(name, _largest(files))
+
+
+def _largest(files: Iterable[SavedFile]) -> list[SavedFile]:
+    return list(islice(sorted(files, key=lambda file: -file.size), MAX_NAMED))
+
+
+def _pack(own_name: str, files: Iterable[SavedFile]) -> bytes:
+    packed = b""
+    for name, root, _ in dict.fromkeys(files):
+        is_beside = dirname(name) == dirname(own_name) and not name.endswith("/")
+        text = basename(name) if is_beside else _WHOLE_NAME + name.replace("/", _WHOLE_NAME)
+        partner = root[:_ROOT_BYTES] + text.encode() + b"/"
+        if name != own_name and len(packed) + len(partner) <= _MAX_BYTES:
+            packed += partner
+    return packed
+
+
+@lru_cache(maxsize=8192)
+def partners_of(record: Record) -> Partners:
+    """Return the files that a version was saved with, or that replace the name which a record ends."""
+    partners = {}
+    for root, encoded in _PARTNER.findall(record.life.partners):
+        text = encoded.decode(errors="replace")
+        is_whole = text.startswith(_WHOLE_NAME)
+        partners[text[1:].replace(_WHOLE_NAME, "/") if is_whole else join(dirname(record.name), text)] = root
+    return partners
+
+
+class WholeSaves:
+    """Chooses, for each name, the latest version that is ahead of none of its partners.
+
+    Readers, holders and the bucket all apply it, each to the versions that it has. It asks for a name's
+    versions once, so make a new one when they may have changed.
+
+    A partner that was published again since will do, because the user has then replaced it, or rolled it
+    back. So will the end of a partner, once its successors are there: a slow reader skips a deleted save.
+    """
+
+    def __init__(
+        self,
+        versions: Callable[[str], Sequence[Record] | None],
+        partners: Callable[[Record], Partners] = partners_of,
+    ) -> None:
+        """`versions` returns those of a name, the latest first; None if nothing should wait for that name."""
+        self._versions = versions
+        self._partners = partners
+        self._left: dict[str, list[Record] | None] = {}  # without the versions that are known to be ahead
+        self._dependants: dict[str, dict[str, None]] = {}
+        self._unchecked: dict[str, None] = {}  # a stack of names
+
+    def choose(self, name: str) -> Record | None:
+        """Return a name's version in its last whole save; None if it has none."""
+        candidates = self._candidates(name)
+        while candidates and self._unchecked:
+            self._check(self._unchecked.popitem()[0])
+        return candidates[0] if candidates else None
+
+    def save_of(self, name: str) -> list[Record]:
+        """Return the chosen versions of a name and of all that it depends on; none without a whole save."""
+        chosen: dict[str, Record | None] = {}
+        names = [name]
+        while names:
+            if (other := names.pop()) not in chosen:
+                record = chosen[other] = self.choose(other)
+                names += () if record is None else self._partners(record)
+        return list(filter(None, chosen.values()))
+
+    def _candidates(self, name: str) -> list[Record] | None:
+        if name not in self._left:
+            versions = self._versions(name)
+            self._left[name] = None if versions is None else list(versions)
+            self._unchecked[name] = None
+        return self._left[name]
+
+    def _check(self, name: str) -> None:
+        """Drop a name's first candidate if it is ahead of a partner, and check its dependants again."""
+        candidates = self._left[name]
+        if not candidates:
+            return
+        for partner, root in self._partners(candidates[0]).items():
+            self._dependants.setdefault(partner, {})[name] = None
+            if _is_ahead(candidates[0], root, self._candidates(partner)):
+                del candidates[0]
+                for affected in (name, *self._dependants.pop(name, ())):
+                    self._unchecked.pop(affected, None)  # It moves to the top, so that a failure ends early.
+                    self._unchecked[affected] = None
+                return
+
+
+def _is_ahead(record: Record, root: bytes, of_partner: Sequence[Record] | None) -> bool:
+    if not of_partner:
+        return of_partner is not None
+    best = of_partner[0]
+    if best.root.startswith(root):
+        return False
+    # The end of a name may follow a later save of its successor, so for an end any version of that will do.
+    return not record.withdrawn and best.life.published_at <= record.life.published_at

@@ -1,0 +1,283 @@
+"""Deliver the files of a save together: rule 4 of `docs/mirrors.md`.
+
+A folder gets the newest save that this node has in full (`content/saves.py`), in one batch and in the order
+of writing. Files that the folder does not deliver or want are not waited for. If part of the newest save was
+lost with its author, the last whole one is fetched from the previous versions that others keep.
+
+Several renames are not atomic, and shards of two saves load together without any error. So a shard index is
+removed during the batch, and delivered after it.
+
+No rule may hold a folder up for good. So a file goes ahead of its partners, with a warning, if
+
+- the folder has nothing like it, and the cluster has no whole save;
+- its author is alive, and for a minute has not published a partner, or has none to go with a new name;
+- its partners have failed to keep up for several saves and minutes, as on a slow link.
+"""
+
+import math
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final, NamedTuple
+
+from ringgossip._base.backoff import Backoff
+from ringgossip.content.order import is_older
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import WholeSaves
+from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
+from ringgossip.content.sidecars import CHECKSUMS
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.delivering_versions import Folder, FolderVersions
+
+_SEARCH: Final = Backoff(5.0, 600.0)  # A search may cost requests to the bucket.
+_TORN_SECONDS: Final = 60.0  # until a file gives up on a whole save
+_BEHIND_SECONDS: Final = 10.0  # until `status` says that a folder is behind
+_MAX_LAG: Final = 600.0  # seconds for which a file waits while later saves arrive
+_AHEAD: Final = "is of a later save than other files of its folder"
+_SURVEY_SECONDS: Final = 2.0  # for which it is known what a lost author has left
+_MAX_CHECKED: Final = 250
+_MAX_SWAP: Final = 64  # A driver changes no more files in one batch.
+
+
+class Swap(NamedTuple):
+    """Files that are delivered in one batch."""
+
+    slots: tuple[Slot, ...] = ()  # in the order in which they were written
+    index_path: str = ""  # removed once they are staged
+
+
+class Decision(NamedTuple):
+    """What a slot should hold."""
+
+    record: Record | None  # None: whatever it has
+    swap: Swap = Swap()
+    note: str = ""  # for `status`
+    is_torn: bool = False  # No download will complete the newest save.
+
+
+class _Waiting(NamedTuple):
+    newest: Record  # of the versions here
+    decision: Decision
+    since: float
+
+
+class _Search(NamedTuple):
+    tries: int = 0
+    due: float = 0.0
+
+
+class SaveDeliveries:
+    """Chooses the versions of the files of saves in one delivery folder."""
+
+    def __init__(self, folder: Folder) -> None:
+        self._folder = folder
+        self._query = folder.query
+        self._by_author: dict[tuple[str, str], FolderVersions] = {}
+        self._due: dict[Slot, deque[tuple[Slot, Record]]] = {}  # for each file of a whole save, all of them
+        self._surveys: dict[tuple[str, str], tuple[float, WholeSaves | None]] = {}  # by author, with a time
+        self._waiting: dict[Slot, _Waiting] = {}
+        self._dependants: dict[Slot, dict[Slot, None]] = {}  # the slots that wait for each
+        self._searches: dict[Slot, _Search] = {}
+        self._sought: dict[Slot, Record] = {}  # for each file that is searched for, a version that waits
+
+    def changed(self) -> None:
+        """Forget what was looked up, because a record or a copy has changed."""
+        self._by_author.clear()
+        self._due.clear()
+
+    def is_of_a_save(self, record: Record, now: float) -> bool:
+        """Return whether a version has partners, and was not saved by this node's own program."""
+        is_saved_here = self._query.is_ours(record) and not is_rollback(record)
+        may_have_partners = record.life.partners or index_of(record.name)
+        return bool(may_have_partners and not is_saved_here and self._versions(record, now).partners(record))
+
+    def choose(self, slot: Slot, newest: Record, now: float) -> Decision:
+        """Return what to deliver in place of the newest version on this node."""
+        since = self._waiting[slot].since if slot in self._waiting else now
+        decision = self._decide(slot, newest, since, now)
+        if decision.record == newest and not decision.note:
+            self.forget(slot)
+            return decision
+        self._waiting[slot] = _Waiting(newest, decision, since)
+        versions = self._versions(newest, now)
+        for partner in filter(None, map(versions.slot, [*versions.partners(newest), *_shards_of(newest)])):
+            self._dependants.setdefault(partner, {})[slot] = None
+        return decision
+
+    def forget(self, slot: Slot) -> None:
+        """Note that a slot waits for no save."""
+        self._waiting.pop(slot, None)
+
+    def placed(self, slot: Slot, key: ArtifactKey, now: float) -> None:
+        """Schedule the slots that have waited for this one, and the index that it may have removed."""
+        for dependant in filter(self._waiting.__contains__, self._dependants.pop(slot, ())):
+            self._folder.schedule(dependant)
+        if slot in self._waiting and self._waiting[slot].decision.note != _AHEAD:
+            self._waiting[slot] = self._waiting[slot]._replace(since=now)  # The folder has made progress.
+        index = index_of(key.name) or key.name
+        if index != key.name and (of_index := self._folder.slot_of(key._replace(name=index))):
+            self._folder.schedule(of_index)
+
+    def check_all(self, now: float) -> None:
+        """Schedule the waiting slots whose decision is outdated. Of thousands, each call checks a part."""
+        self.changed()
+        if not self._waiting:
+            self._dependants.clear()
+            self._surveys.clear()
+        for slot in list(islice(self._waiting, _MAX_CHECKED)):
+            newest, decision, since = self._waiting[slot] = self._waiting.pop(slot)  # Now it is the last.
+            if self._decide(slot, newest, since, now) != decision:
+                self._folder.schedule(slot)
+
+    def _versions(self, record: Record, now: float) -> FolderVersions:
+        author = record.kind, record.origin
+        if author not in self._by_author:
+            self._by_author[author] = FolderVersions(self._folder, *author, now)
+        return self._by_author[author]
+
+    def _decide(self, slot: Slot, newest: Record, since: float, now: float) -> Decision:
+        versions = self._versions(newest, now)
+        if not versions.is_needed(newest.name):
+            return Decision(newest)
+        record = versions.here.choose(newest.name)
+        if record is not None and not is_older(record, newest):
+            if self._is_still_ahead(slot, newest, versions):
+                return self._waiting[slot].decision
+            if self._awaits_shards(newest, versions):
+                return Decision(None)
+            return Decision(newest, self._swap(slot, newest, versions))
+        waited = now - since
+        is_torn = self._is_torn(newest, waited, now)
+        if (
+            self._gives_up(slot, newest, waited, now)
+            if is_torn
+            else self._is_far_behind(slot, newest, waited)
+        ):
+            return Decision(newest, note=_AHEAD, is_torn=is_torn)
+        note = ""
+        if is_torn or waited >= _BEHIND_SECONDS:
+            why = "no living node has" if is_torn else "are still to arrive"
+            note = f"waits for other files of its newest save, which {why}"
+        entry = self._folder.entry(slot)
+        if record is None or not versions.lacks(slot, record) or self._awaits_shards(record, versions):
+            return Decision(None, note=note, is_torn=is_torn)
+        if entry is not None and is_older(record, entry):
+            return Decision(None, note=note, is_torn=is_torn)
+        return Decision(record, self._swap(slot, record, versions), note, is_torn)
+
+    def _is_torn(self, newest: Record, waited: float, now: float) -> bool:
+        """This visits every file of a save, so it must not be repeated for each of thousands that arrive."""
+        is_living = self._query.is_living(newest.origin, now)
+        if is_living and waited < _TORN_SECONDS:
+            return False
+        author = newest.kind, newest.origin
+        surveyed_at, survey = self._surveys.get(author, (-math.inf, None))
+        if survey is None or now >= surveyed_at + (_TORN_SECONDS if is_living else _SURVEY_SECONDS):
+            survey = FolderVersions(self._folder, *author, now).newest
+            self._surveys[author] = now, survey
+        return survey.choose(newest.name) is None
+
+    def _is_still_ahead(self, slot: Slot, newest: Record, versions: FolderVersions) -> bool:
+        """Return whether a file that has gone ahead is still without a partner."""
+        waiting = self._waiting.get(slot)
+        if waiting is None or waiting.newest != newest or waiting.decision.note != _AHEAD:
+            return False
+        needed = (
+            (versions.slot(name), root)
+            for name, root in versions.partners(newest).items()
+            if versions.is_needed(name)
+        )
+        return any(other is not None and not self._folder.has(other, root.hex()) for other, root in needed)
+
+    def _awaits_shards(self, index: Record, versions: FolderVersions) -> bool:
+        """Return whether this is an index whose shards are due, or cannot be replaced."""
+        for name in _shards_of(index):
+            slot = versions.slot(name)
+            shard = versions.here.choose(name)
+            if slot is not None and shard is not None and versions.lacks(slot, shard):
+                return True
+        return False
+
+    def _swap(self, slot: Slot, record: Record, versions: FolderVersions) -> Swap:
+        index = index_of(record.name)
+        if _follows_the_batch(record) or not versions.lacks(slot, record):
+            return Swap()
+        if slot not in self._due:
+            save = sorted(versions.here.save_of(record.name), key=lambda file: file.life.modified_ns)
+            files = ((versions.slot(file.name), file) for file in save if not _follows_the_batch(file))
+            due = deque((other, file) for other, file in files if other and versions.lacks(other, file))
+            self._due |= dict.fromkeys((slot, *(other for other, _ in due)), due)
+            for other, _ in due if len(due) > _MAX_SWAP else ():
+                self._folder.schedule(other)
+        due = self._due[slot]
+        while due and not versions.lacks(*due[0]):
+            due.popleft()
+        of_index = None if index is None else versions.slot(index)
+        replaces_shard = (
+            of_index is not None and versions.is_delivered(of_index) and versions.is_delivered(slot)
+        )
+        return Swap(
+            tuple(other for other, _ in islice(due, _MAX_SWAP)),
+            of_index.path if of_index is not None and replaces_shard else "",
+        )
+
+    def _gives_up(self, slot: Slot, newest: Record, waited: float, now: float) -> bool:
+        """Return whether a file of a torn save goes ahead."""
+        if waited < _TORN_SECONDS:
+            return False
+        versions = self._versions(newest, now)
+        if self._query.is_living(newest.origin, now):
+            # Its next save may have overwritten an unsent partner. The last whole save stays then.
+            return not versions.is_delivered(slot) or versions.has_unpublished_partner(newest)
+        return not self._folder.has_like(slot) and not versions.obtainable.choose(newest.name)
+
+    def _is_far_behind(self, slot: Slot, newest: Record, waited: float) -> bool:
+        """A link may need more than any time for one save. So there must have been later ones meanwhile."""
+        entry = self._folder.entry(slot)
+        delivered = newest.life.since if entry is None else entry.sequence
+        return newest.sequence > delivered + 1 and waited > _MAX_LAG
+
+    # --- an earlier save from other nodes ---------------------------------------------------------
+
+    def to_search(self, now: float) -> Iterator[Slot]:
+        """Yield the slots whose earlier versions other nodes are to be asked for."""
+        stranded = {
+            slot: newest
+            for slot, (newest, decision, _) in self._waiting.items()
+            if decision.is_torn and newest.sequence > newest.life.since + 1
+            if decision.record == newest or not self._versions(newest, now).is_delivered(slot)
+        }
+        self._searches = {slot: self._searches.get(slot, _Search()) for slot in stranded}
+        self._sought = {}
+        for slot, newest in stranded.items():
+            versions = self._versions(newest, now)
+            files = [slot, *filter(None, map(versions.slot, sorted(versions.all_partners(slot))))]
+            self._sought |= dict.fromkeys(files, newest)
+            tries, due = self._searches[slot]
+            if now >= due:
+                self._searches[slot] = _Search(tries + 1, now + _SEARCH.delay(tries))
+                yield from files
+
+    def is_sought(self, slot: Slot) -> bool:
+        """Return whether an earlier save with this file is being searched for."""
+        return slot in self._sought
+
+    def to_fetch(self, slot: Slot, now: float) -> Record | None:
+        """Return a sought slot's version in the last whole save that the cluster is known to have."""
+        self.changed()
+        waiting = self._sought[slot]
+        save = self._versions(waiting, now).obtainable.save_of(waiting.name)
+        return next(
+            (file for file in save if file.name.removesuffix("/") == slot.name and not file.withdrawn), None
+        )
+
+
+def _follows_the_batch(record: Record) -> bool:
+    """An index is away meanwhile, and a checksum file is placed as the sidecar of its model."""
+    return record.name.endswith((*INDEXES, *CHECKSUMS))
+
+
+def _shards_of(index: Record) -> list[str]:
+    save = save_of(index) if index_of(index.name) == index.name else None
+    return [] if save is None else shard_names(index.name, save.shards)

@@ -1,0 +1,57 @@
+"""Recognise the files of a mirror that change without being part of a save. They would keep it from quiet.
+
+- A *log* has no checkpoint format, has only grown, and has stayed open or kept growing for the settle time.
+- A *restless* file, such as a heartbeat, is rewritten again and again, and no save takes it along.
+
+Both are known by what happens to them, and not by their names.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from ringgossip._base.signature import Signature
+from ringgossip.config import ShareFolder
+from ringgossip.kinds import KINDS
+
+_MAX_LOG_RATE: Final = 1e6  # bytes per second. A checkpoint in an unknown format grows faster.
+_APPENDS: Final = 3  # A log is reopened for each line; a checkpoint may pause once or twice.
+_REWRITES: Final = 4  # A program may write its pointer two or three times in one save.
+
+
+@dataclass(slots=True)
+class Habit:
+    """What has happened to one file since it was found."""
+
+    first: Signature
+    found_at: float
+    changed_at: float = -math.inf
+    has_only_grown: bool = True
+    appends: int = 0
+    rewrites: int = 0  # since the last quiet moment, or the last save that took it along
+    rewritten_since: float = math.inf
+    is_log: bool = False
+    is_restless: bool = False
+
+    def changed(self, old: Signature, new: Signature, now: float, settle: float, *, was_closed: bool) -> None:
+        """Note a change. `was_closed`: no writer had the old state open, as far as we know."""
+        if now - self.changed_at >= settle:
+            self.rewrites = 0
+            self.is_restless = False
+        self.changed_at = now
+        if new.has_grown_from(old) and self.has_only_grown:
+            self.appends += 1
+            return
+        self.has_only_grown = self.is_log = False
+        if was_closed:
+            self.rewritten_since = self.rewritten_since if self.rewrites else now
+            self.rewrites += 1
+            self.is_restless |= self.rewrites >= _REWRITES and now >= self.rewritten_since + settle
+
+    def looks_like_a_log(self, current: Signature, now: float, share: ShareFolder, *, is_open: bool) -> bool:
+        """Return whether the file behaves like one. The caller knows its format."""
+        age = now - self.found_at
+        settle = share.settle_seconds
+        is_slow = KINDS[share.kind].appends or current.size - self.first.size <= _MAX_LOG_RATE * age
+        is_going_on = is_open or (self.appends >= _APPENDS and self.changed_at >= self.found_at + settle)
+        return self.has_only_grown and age >= settle and is_slow and is_going_on

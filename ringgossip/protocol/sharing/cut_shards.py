@@ -1,0 +1,51 @@
+"""Find the shards whose format shows that their save is cut: the file that completes them is older than they.
+
+Unlike other files of a killed save, shards of two saves load together without any error.
+"""
+
+from collections.abc import Mapping
+from posixpath import dirname, join
+
+from ringgossip._base.signature import Signature
+from ringgossip.content.kinds.distcp import METADATA
+from ringgossip.content.shards import index_of, shard_count, shard_names
+from ringgossip.protocol.sharing.records import ShareRecords
+from ringgossip.protocol.sharing.settling import Seen
+
+
+def cut_shards(
+    found: Mapping[str, Signature], seen: Mapping[str, Seen], records: ShareRecords
+) -> dict[str, str]:
+    """Return name -> reason for the shards that were written again without the rest of their save."""
+    changed = (name for name in found if name not in seen or seen[name].done != found[name])
+    reasons = {
+        name: _why_by_index(name, found, records) or _why_by_metadata(name, found, records)
+        for name in changed
+    }
+    return {name: why for name, why in reasons.items() if why}
+
+
+def _why_by_index(shard: str, found: Mapping[str, Signature], records: ShareRecords) -> str:
+    index = index_of(shard)
+    if index is None or records.counting(index) is None:
+        return ""  # There is no earlier save to protect.
+    shards = shard_names(index, shard_count(shard))
+    if index not in found:  # Another trainer has saved the last one, or this one has cleared its folder.
+        is_whole = all(name in found for name in shards)
+        return "" if is_whole or shard == index else "the other shards of its save are missing"
+    later = [name for name in shards if name in found and found[name].mtime > found[index].mtime]
+    if shard not in later or later == shards:
+        return ""
+    return f"only some shards were saved again; if they belong together, touch {index}"
+
+
+def _why_by_metadata(shard: str, found: Mapping[str, Signature], records: ShareRecords) -> str:
+    before = records.counting(shard) if shard.endswith(".distcp") else None
+    if before is None or before.life.modified_ns == found[shard].mtime:
+        return ""  # It is new, or was delivered.
+    metadata = join(dirname(shard), METADATA)
+    if not records.is_counting(metadata):
+        return ""  # Another machine writes it.
+    if metadata in found and found[metadata].mtime >= found[shard].mtime:
+        return ""
+    return f"it was saved again without {metadata}; if the save is whole, touch that"

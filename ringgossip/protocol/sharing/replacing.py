@@ -1,0 +1,159 @@
+"""Whether files that were deleted from a mirrored folder are replaced: rule 5 of `docs/mirrors.md`.
+
+Files that were saved together and deleted together are judged together. They are replaced
+
+- *by pattern*, when a later save has added as many files of each of their patterns;
+- *by bytes*, when the save that deleted them is complete, and has nine tenths of their bytes.
+
+A file counts only in the same folder or in a new one, so one seed of a sweep does not replace another. A data
+set is written in many saves, so for other kinds than models all later saves add up.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from enum import IntEnum, auto
+from heapq import merge
+from typing import NamedTuple
+
+from ringgossip.content.order import position, template
+from ringgossip.content.parts import BULK, is_thinner
+from ringgossip.content.record import Record
+from ringgossip.protocol.sharing.additions import folders_above
+from ringgossip.protocol.sharing.usual import Shape, shape_of
+
+
+class Standing(IntEnum):
+    """How far deleted files are from being replaced."""
+
+    REPLACED = auto()
+    SUCCESSOR_UNSENT = auto()
+    SUCCESSOR_DELETED = auto()
+    NO_SUCCESSOR = auto()
+
+
+class File(NamedTuple):
+    """A listed name that is finished in the folder, or was deleted from it."""
+
+    record: Record
+    added_at: int  # see `additions.py`, also for `home`
+    home: str
+    is_deleted: bool = False
+    is_copied: bool = False  # Another node or the bucket has it.
+
+
+class Verdict(NamedTuple):
+    """The standing of deleted files that end together."""
+
+    records: list[Record]
+    standing: Standing
+    successors: list[Record]  # of the nearest save, so that a slow reader can follow them; the largest first
+    is_by_pattern: bool = True
+
+
+class _Index:
+    """Some files of a mirror, by pattern and by the save that added them."""
+
+    def __init__(self, files: Iterable[File], *, adds_up: bool) -> None:
+        self._adds_up = adds_up
+        self._by_pattern: dict[str, list[File]] = {}
+        self._saves: dict[tuple[str, int], list[File]] = {}
+        for file in files:
+            self._by_pattern.setdefault(template(file.record.name), []).append(file)
+            self._saves.setdefault((file.record.origin, file.added_at), []).append(file)
+
+    def successors(self, gone: list[File]) -> list[Record]:
+        """Return one file for each deleted one, from the nearest later save that has enough; else none."""
+        added_at = gone[0].added_at
+        by_pattern = [
+            self._by_pattern.get(pattern, []) for pattern in shape_of(file.record.name for file in gone)
+        ]
+        if self._adds_up:
+            return _matching(gone, merge(*(_after(files, added_at) for files in by_pattern), key=_added_at))
+        tried = set()
+        # Two saves that came too fast to be told apart are one, and the second may replace the first.
+        for file in _after(min(by_pattern, key=len), added_at - 1):
+            if (save := (file.record.origin, file.added_at)) not in tried:
+                tried.add(save)
+                later = (new for new in self._saves[save] if new.added_at > added_at or _follows(new, gone))
+                if matching := _matching(gone, later):
+                    return matching
+        return []
+
+
+class LaterSaves:
+    """The files of one mirror, as successors of those that were deleted."""
+
+    def __init__(self, files: Iterable[File], *, adds_up: bool) -> None:
+        self._adds_up = adds_up
+        self._files = sorted(files, key=_added_at)
+        self._all = _Index(self._files, adds_up=adds_up)
+        self._present = _Index((file for file in self._files if not file.is_deleted), adds_up=adds_up)
+        self._copied = _Index((file for file in self._files if file.is_copied), adds_up=adds_up)
+
+    def by_pattern(self, gone: list[File]) -> Verdict:
+        """Judge deleted files by the names of later ones.
+
+        The successor that has a copy may have been deleted too, if rotation is faster than the link.
+        """
+        records = [file.record for file in gone]
+        nearest = _largest_first(self._all.successors(gone))
+        if not self._present.successors(gone):
+            return Verdict(records, Standing.SUCCESSOR_DELETED if nearest else Standing.NO_SUCCESSOR, nearest)
+        is_copied = self._copied.successors(gone)
+        return Verdict(records, Standing.REPLACED if is_copied else Standing.SUCCESSOR_UNSENT, nearest)
+
+    def by_bytes(self, gone: list[File], saved: Iterable[File], lacking: Shape) -> list[Record]:
+        """Return the files that replace deleted ones whose names show no successor; none if none do.
+
+        `saved` are files of the save that deleted them, and `lacking` the usual ones that it lacks.
+        """
+        added_at = gone[0].added_at
+        if self._adds_up:
+            saved = _after(self._files, added_at)
+        later = (file for file in saved if not file.is_deleted and file.record.life.published_at > added_at)
+        beside = [file.record for file in later if gone[0].record.name.startswith(file.home)]
+        old = shape_of(file.record.name for file in gone)
+        is_complete = lacking.keys() <= old.keys() and not shape_of(new.name for new in beside) <= old
+        has_bytes = sum(new.size for new in beside) >= BULK * sum(file.record.size for file in gone)
+        return _largest_first(beside) if has_bytes and (is_complete or self._adds_up) else []
+
+
+def _largest_first(records: list[Record]) -> list[Record]:
+    return sorted(records, key=lambda record: -record.size)
+
+
+def _added_at(file: File) -> int:
+    return file.added_at
+
+
+def _after(files: list[File], added_at: int) -> Iterator[File]:
+    return map(files.__getitem__, range(bisect_right(files, added_at, key=_added_at), len(files)))
+
+
+def _follows(file: File, gone: list[File]) -> bool:
+    """Return whether a file that is still there was written after, and beside, deleted ones of its save."""
+    if file.is_deleted or folders_above(file.record.name) != folders_above(gone[0].record.name):
+        return False
+    return all(position(file.record) > position(old.record) for old in gone)
+
+
+def _matching(gone: list[File], later: Iterable[File]) -> list[Record]:
+    """Return one later file of the same pattern for each deleted one; none unless there are enough."""
+    unmatched: dict[str, list[Record]] = {}
+    for file in gone:
+        unmatched.setdefault(template(file.record.name), []).append(file.record)
+    matching = []
+    for new in later:
+        candidates = unmatched.get(template(new.record.name), [])
+        fitting = (at for at, old in enumerate(candidates) if _may_replace(new, old))
+        if (at := next(fitting, None)) is not None:
+            del candidates[at]
+            matching.append(new.record)
+        if len(matching) == len(gone):
+            return matching
+    return []
+
+
+def _may_replace(new: File, old: Record) -> bool:
+    """A folder that is one artifact states the patterns of its files (`content/parts.py`)."""
+    return old.name.startswith(new.home) and not is_thinner(new.record, old)

@@ -1,0 +1,49 @@
+"""Tell saves apart that come faster than the settle time, before any is known to be usual.
+
+Such a folder is never quiet, so nothing would ever be learned. But if the same files are overwritten again
+and again, the longest pauses are those between the saves. New names alone show nothing: thirty shards,
+written three seconds apart, look like thirty saves.
+"""
+
+from collections import deque
+from itertools import pairwise
+from typing import Final
+
+from ringgossip.protocol.sharing.usual import Shape, total
+
+_REMEMBERED: Final = 256  # scans that found a change
+_BETWEEN_SAVES: Final = 0.7  # of the longest pause
+
+Files = dict[str, Shape]
+
+
+class Rhythm:
+    """The changes of one save that has yet to leave."""
+
+    def __init__(self) -> None:
+        self._changes: deque[tuple[float, Files]] = deque(maxlen=_REMEMBERED)
+
+    def note(self, written: Files, now: float) -> None:
+        """Note the files that a scan has found changed."""
+        if written:
+            self._changes.append((now, written))
+
+    def split(self) -> tuple[Shape, Files] | None:
+        """Return the shape that has repeated itself, and the files since; None if there is none."""
+        longest = max((later - earlier for (earlier, _), (later, _) in pairwise(self._changes)), default=0.0)
+        saves: list[Files] = []
+        last_at = None
+        for at, written in self._changes:
+            if last_at is None or at - last_at >= _BETWEEN_SAVES * longest:
+                saves.append({})
+            saves[-1] |= written
+            last_at = at
+        if len(saves) < 3:
+            return None
+        first, second, current = saves[-3:]
+        shape = total(second.values())
+        # One file that is rewritten all the time is no save. It may be the heartbeat beside one.
+        is_repeated = (
+            len(second) > 1 and shape == total(first.values()) and not first.keys().isdisjoint(second)
+        )
+        return (shape, current) if is_repeated else None

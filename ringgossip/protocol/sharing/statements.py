@@ -1,0 +1,85 @@
+"""What the records of one save state about each other (`content/saves.py`, `content/shards.py`)."""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, NamedTuple
+
+from ringgossip.content.pointers import KEPT_VERSIONS, MAX_POINTER_BYTES, Target
+from ringgossip.content.record import ArtifactKey, Record, Scalar
+from ringgossip.content.saves import SavedFile, pack_save
+from ringgossip.content.shards import INDEXES, Save, index_of, save_of, shard_count, shard_names
+from ringgossip.protocol.catalog.rollback import was_rolled_back
+from ringgossip.protocol.peer import PeerCore
+
+
+class Statement(NamedTuple):
+    """What one record gets because of the other files of its save."""
+
+    partners: bytes = b""
+    versions: int = 0  # as in `Publication`
+    label: Mapping[str, Scalar] = {}  # of a shard index
+    revives: bool = False  # An index has the same bytes in every save, also in the one after its rollback.
+
+
+NO_STATEMENT: Final = Statement()
+
+
+class SaveStatements:
+    """The statements of one batch of our own files."""
+
+    def __init__(self, core: PeerCore, kind: str) -> None:
+        self._core = core
+        self._kind = kind
+
+    def _own(self, name: str) -> Record | None:
+        record = self._core.query.record(ArtifactKey(self._kind, self._core.name, name))
+        return None if record is None or self._core.query.unlisted(record) else record
+
+    def of(
+        self, files: list[SavedFile], earlier: Iterable[str], may_be_older: Collection[str]
+    ) -> dict[str, Statement]:
+        """Return them by name. `earlier` have left before. `may_be_older` may turn out to be leftovers."""
+        changed = [file for file in files if self._gets_a_version(file) and file.name not in may_be_older]
+        sent = [SavedFile.of(record) for record in filter(None, map(self._own, earlier))]
+        contents = {file.name: file for file in files}
+        labels = {name: self._label(name, contents) for name in contents if name.endswith(INDEXES)}
+        relabelled = [name for name, label in labels.items() if self._is_new_label(name, label, changed)]
+        members = list(dict.fromkeys([*sent, *changed, *(contents[name] for name in relabelled)]))
+        partners = pack_save(members)
+        has_new_name = any(self._own(file.name) is None for file in changed)
+        statements = {}
+        for name, _, size in files:
+            # A reader whose downloads lag needs the version of `latest` that names the step which it has.
+            is_pointer = has_new_name and size <= MAX_POINTER_BYTES and self._own(name) is not None
+            label = labels.get(name)
+            statements[name] = Statement(
+                partners=partners.get(name, b""),
+                versions=KEPT_VERSIONS if is_pointer or label else 0,
+                label={} if label is None else label.metadata,
+                revives=name in relabelled,
+            )
+        return statements
+
+    def _gets_a_version(self, file: SavedFile) -> bool:
+        """Readers would wait in vain for any other file."""
+        known = self._core.query.record(ArtifactKey(self._kind, self._core.name, file.name))
+        if not self._core.query.may_publish(self._kind, file.name):
+            return False
+        if known is None or known.life.expired:
+            return True
+        return not (known.root == file.root or was_rolled_back(known, file.root))
+
+    def _is_new_label(self, index: str, label: Save | None, changed: list[SavedFile]) -> bool:
+        known = self._own(index)
+        has_new_shard = any(index_of(file.name) == index != file.name for file in changed)
+        return has_new_shard and label is not None and (known is None or save_of(known) != label)
+
+    def _label(self, index: str, contents: Mapping[str, SavedFile]) -> Save | None:
+        """Return the contents of an index's shards; as before, if this save has none of them."""
+        count = max(shard_count(name) for name in contents if index_of(name) == index)
+        if not count:
+            known = self._own(index)
+            return None if known is None else save_of(known)
+        found = (contents.get(name) or self._own(name) for name in shard_names(index, count))
+        shards = [shard for shard in found if shard is not None]
+        targets = [Target.of(self._kind, shard.name, shard.root.hex()) for shard in shards]
+        return Save.of(targets) if len(shards) == count else None

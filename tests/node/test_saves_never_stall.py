@@ -1,0 +1,265 @@
+"""No rule holds a mirror up for good, whatever its programs do. Real peers in virtual time."""
+
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from ringgossip.protocol.sharing import saves
+from tests.node.test_accidents import files
+from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.test_mirror_companions import SLOW, read, write
+from tests.search import virtual_time
+from tests.search.quiet import until_quiet
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+PAIR = ("left", "right")
+
+
+async def save_pair(run: Run, step: int, pause: float = 0.0, names=PAIR, size: int = 0) -> None:
+    for name in names:
+        await write(run.folder, name.format(step), b"%d " % step + name.encode() * 9 + bytes(size))
+        await trio.sleep(pause if name == names[0] else 0)
+
+
+def steps(run: Run, names=PAIR) -> list[int]:
+    return [int(read(run, name).partition(b" ")[0] or 0) for name in names]
+
+
+async def teach(run: Run, count: int = 1, names=PAIR) -> None:
+    for step in range(1, count + 1):
+        await save_pair(run, step, names=names)
+        await trio.sleep(8)
+
+
+@pytest.mark.essential
+@on_peers()
+async def test_second_save_leaves_at_once_and_only_when_it_is_complete(run: Run) -> None:
+    await teach(run)
+    await write(run.folder, "left", b"2 ")
+    await trio.sleep(3)
+    assert steps(run) == [1, 1]
+    assert run.a.peer.status()["saves"][0]["waiting"]["names"] == ["left"]
+    await write(run.folder, "right", b"2 ")
+    await trio.sleep(3)
+    assert steps(run) == [2, 2]
+    [mirror] = run.a.peer.status()["saves"]
+    assert (mirror["last"]["names"], mirror["last"]["holders"], mirror["waiting"]) == ([*PAIR], ["b"], None)
+
+
+@pytest.mark.parametrize("taught", [0, 1])
+def test_overwritten_files_one_second_apart_arrive_whole(tmp_path, taught):
+    @on_peers()
+    async def story(run: Run) -> None:
+        await teach(run, taught)
+        for step in range(2, 32):
+            await save_pair(run, step)
+            await trio.sleep(1)
+        assert min(steps(run)) >= 20 and len(set(steps(run))) == 1
+
+    story(tmp_path)
+
+
+@pytest.mark.parametrize("taught", [0, 1])
+def test_rotated_steps_one_second_apart_arrive_and_end(tmp_path, taught):
+    names = ("step-{}/left", "step-{}/right")
+
+    @on_peers()
+    async def story(run: Run) -> None:
+        await teach(run, taught, names)
+        for step in range(taught + 1, 81):
+            await save_pair(run, step, names=names)
+            await run.save(delete=f"step-{step - 3}" if step > 3 else "", rest=1)
+        assert any(int(name.partition("/")[0][5:]) > 60 for name in files(run))
+        await until_quiet(REST)
+        assert files(run) == {name.format(step) for name in names for step in (78, 79, 80)}
+
+    story(tmp_path)
+
+
+@on_peers()
+async def test_pointer_never_leaves_its_step_although_the_folder_is_never_quiet(run: Run) -> None:
+    for step in range(1, 9):
+        await save_pair(run, step, pause=0.3, names=("step-{}/left", "step-{}/right", "which"))
+        await trio.sleep(3)
+        [named] = steps(run, ["which"])
+        assert not named or {f"step-{named}/left", f"step-{named}/right"} <= files(run)
+    assert named >= 7
+
+
+@on_peers()
+async def test_drain_does_not_send_a_file_that_is_half_written(run: Run) -> None:
+    await teach(run)
+    await write(run.folder, "left", b"2 ")
+    with (run.folder / "right").open("wb", buffering=0) as file:
+        file.write(b"2 ")
+        await trio.sleep(6)
+        assert len((await run.a.peer.drain(10)).unpublished) == 2
+    assert steps(run) == [1, 1]
+
+
+@on_peers()
+async def test_save_goes_on_after_a_pause_of_twenty_seconds(run: Run) -> None:
+    await teach(run, 5)
+    await write(run.folder, "left", b"6 ")
+    await trio.sleep(20)
+    assert steps(run) == [5, 5]
+    assert run.a.peer.status()["saves"][0]["waiting"]["reason"] == "it lacks the usual right"
+    await write(run.folder, "right", b"6 ")
+    await trio.sleep(3)
+    assert steps(run) == [6, 6]
+
+
+@on_peers()
+async def test_save_without_a_usual_file_leaves_within_a_minute_or_at_a_drain(run: Run) -> None:
+    await teach(run, 13)
+    await write(run.folder, "left", b"14 ")
+    await trio.sleep(64)
+    assert steps(run) == [14, 13]
+    await write(run.folder, "left", b"15 ")
+    assert not (await run.a.peer.drain(10)).unpublished
+
+
+@on_peers()
+async def test_two_programs_in_one_folder_do_not_wait_for_each_other(run: Run) -> None:
+    other = ("up", "down")
+    await teach(run, 2)
+    await teach(run, 2, other)
+    for step, names in ((3, PAIR), (3, other), (4, other)):
+        await save_pair(run, step, names=names)
+        await trio.sleep(3)
+        assert steps(run, names) == [step, step]
+
+
+@on_peers()
+async def test_one_seed_of_a_sweep_does_not_replace_another(run: Run) -> None:
+    await run.save("seed1/step-1", rest=70)
+    await run.save("seed2/step-1", rest=70)
+    await run.save("seed2/step-2", delete="seed1/step-1 seed2/step-1")
+    assert files(run) == {"seed1/step-1", "seed2/step-2"}
+    await run.save("seed1/step-2")
+    assert files(run) == {"seed1/step-2", "seed2/step-2"}
+
+
+@on_peers()
+async def test_status_file_that_is_rewritten_each_second_holds_up_no_save(run: Run) -> None:
+    async def beat() -> None:
+        for second in range(1000):
+            await write(run.folder, "status", b"%09d " % second)
+            await trio.sleep(1)
+
+    async with trio.open_nursery() as programs:
+        programs.start_soon(beat)
+        await trio.sleep(14)
+        await teach(run)
+        await save_pair(run, 2, pause=3)
+        assert steps(run) == [1, 1]
+        await trio.sleep(3)
+        assert steps(run) == [2, 2] and steps(run, ["status"]) > [15]
+        programs.cancel_scope.cancel()
+
+
+@on_peers()
+async def test_file_that_always_fails_its_check_holds_back_only_one_save(run: Run) -> None:
+    for step in (1, 2):
+        await write(run.folder, "broken", b"PK\x03\x04 %d" % step)
+        await save_pair(run, step)
+        await trio.sleep(10)
+        assert steps(run) == ([0, 0] if step == 1 else [2, 2])
+    assert "broken" in run.problem("not_published")
+
+
+@on_peers()
+async def test_cut_file_of_an_old_step_holds_back_no_complete_save(run: Run) -> None:
+    await run.save("step-1/left", "step-1/right")
+    await write(run.folder, "step-1/left", b"")
+    await run.save("step-2/left", "step-2/right")
+    assert {"step-2/left", "step-2/right"} <= files(run)
+
+
+@on_peers()
+async def test_change_of_layout_ends_the_old_files(run: Run) -> None:
+    await run.save("ckpt-1.bin")
+    await run.save("ckpt-2.bin", delete="ckpt-1.bin")
+    await run.save("ckpt-3/left", "ckpt-3/right", delete="ckpt-2.bin", size=50)
+    assert files(run) == {"ckpt-3/left", "ckpt-3/right"}
+
+
+@on_peers(bandwidth=SLOW)
+async def test_pointer_names_a_whole_step_although_saves_outrun_the_link(run: Run) -> None:
+    named = set()
+    for step in range(1, 17):
+        await run.save(f"step-{step}/left", f"step-{step}/right", size=600_000, rest=0)
+        await write(run.folder, "which", b"step-%d" % step)
+        await run.save(delete=f"step-{step - 2}" if step > 2 else "", rest=7)
+        if which := read(run, "which").decode():
+            assert {f"{which}/left", f"{which}/right"} <= files(run)
+            named.add(which)
+    assert len(named) >= 2
+
+
+@on_peers()
+async def test_save_of_many_files_appears_only_when_all_are_there(run: Run) -> None:
+    names = [f"part-{number}" for number in range(100)]
+    for name in names:
+        (run.folder / name).write_bytes(name.encode())
+        virtual_time.touch(run.folder / name)
+    while not files(run):
+        await trio.sleep(0.1)
+    assert sum(bool(artifact.path) for artifact in run.b.peer.artifacts()) == len(names)
+    await until_quiet(REST)
+    assert files(run) == {*names}
+
+
+@on_peers()
+async def test_save_beyond_the_limit_arrives_and_is_replaced_only_by_as_many_files(run: Run) -> None:
+    first, thin, last = (
+        [f"step-{step}/part-{at}" for at in range(count)] for step, count in enumerate((9, 7, 9))
+    )
+    with patch.object(saves, "MAX_TOGETHER", 4):
+        await run.save(*first)
+        await run.save(*thin, delete="step-0")
+        assert files(run) == {*first, *thin}
+        await run.save(*last, delete="step-1")
+        assert files(run) == {*last}
+
+
+@on_peers()
+async def test_usual_files_are_known_after_a_restart(run: Run) -> None:
+    await teach(run)
+    await run.a.stop()
+    await run.nursery.start(run.a.run)
+    await until_quiet(REST)
+    await save_pair(run, 2, pause=3)
+    assert steps(run) == [1, 1]
+    await trio.sleep(3)
+    assert steps(run) == [2, 2]
+
+
+@on_peers()
+async def test_save_stays_whole_if_the_peer_restarts_in_the_middle_of_it(run: Run) -> None:
+    await teach(run)
+    await run.a.stop()
+    await write(run.folder, "left", b"2 ")
+    with (run.folder / "right").open("wb", buffering=0) as file:
+        file.write(b"2 ")
+        virtual_time.touch(run.folder / "right")
+        await run.nursery.start(run.a.run)
+        for _ in range(5):
+            await trio.sleep(3)
+            file.write(bytes(4_000_000))
+            virtual_time.touch(run.folder / "right")
+            assert steps(run) == [1, 1]
+    await trio.sleep(4)
+    assert steps(run) == [2, 2]
+
+
+@on_peers()
+async def test_rollback_of_a_save_brings_back_all_its_files(run: Run) -> None:
+    await teach(run, 2)
+    await run.a.peer.rollback("models", "left", to=1, save=True)
+    await trio.sleep(5)
+    assert steps(run) == [1, 1]
+    await save_pair(run, 3)
+    await trio.sleep(5)
+    assert steps(run) == [3, 3]
