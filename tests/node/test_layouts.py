@@ -2,10 +2,12 @@
 
 import os
 import pickle
+from pathlib import Path
 
 import pytest
 import trio
 
+from ringgossip.errors import OperationFailed
 from tests.node.test_accidents import MIRROR, files, full, restart, write
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search import virtual_time
@@ -80,6 +82,18 @@ async def test_folders_that_are_named_after_a_score_rotate(run: Run) -> None:
     await run.save(*full("best-0.9"))
     await run.save(*full("best-0.8"), delete="best-0.9")
     assert files(run) == {*full("best-0.8")}
+
+
+@on_peers()
+async def test_wait_finds_a_file_inside_a_folder_that_is_one_artifact(run: Run) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run.save, "best-0.9/model")
+        found = await run.b.peer.wait_for("models", "best-0.9/model")
+    assert found.name == "best-0.9/" and Path(found.path).read_bytes().startswith(b"weights")
+    delivered = await run.b.peer.wait_for("models", "best-0.9/model", delivered=True)
+    assert delivered.path == str(run.b.inbox / "models/best-0.9/model")
+    with pytest.raises(OperationFailed, match="has no other"):
+        await run.b.peer.wait_for("models", "best-0.9/other")
 
 
 @on_peers()

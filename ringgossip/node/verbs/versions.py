@@ -21,6 +21,7 @@ from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
 from ringgossip.node.sharing.own_saves import OwnSaves, touch_newest
 from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.verbs.inner_files import wait_inside_folders
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.requests.answers import (
     ArrivalRequest,
@@ -85,10 +86,22 @@ class VersionVerbs:
         timeout: float = 60.0,
         delivered: bool = False,
     ) -> Artifact:
-        """Return a verified local copy, with a warning if a newer version should count."""
+        """Return a verified local copy, with a warning if a newer version should count.
+
+        The name may also be that of a file inside a folder that is one artifact.
+        """
         self._engine.require_open()
         kind, name = normalise_kind(kind), require_artifact_name(name)
         request = WaitRequest(kind, name, origin, newer_than, version, timeout)
+        if "/" not in name.removesuffix("/") or KINDS[kind].live:
+            return await self._wait_for_artifact(request, delivered)
+        return await wait_inside_folders(
+            self._query, request, partial(self._wait_for_artifact, delivered=delivered)
+        )
+
+    async def _wait_for_artifact(self, request: WaitRequest, delivered: bool) -> Artifact:
+        kind, name, origin = request.kind, request.name, request.origin
+        newer_than, version = request.newer_than, request.version
         if version is not None:
             _require_sequence(version)
             if newer_than is not None and version <= newer_than:

@@ -1,0 +1,51 @@
+"""`wait` for a path like `best-0.9/model.pt`, of which the file or its folder may be the artifact."""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import trio
+
+from ringgossip.errors import OperationFailed
+from ringgossip.protocol.peer.queries import Queries
+from ringgossip.protocol.requests.answers import WaitRequest
+from ringgossip.protocol.sharing.additions import folders_above
+from ringgossip.results import Artifact
+
+_POLL: Final = 0.25
+
+
+async def wait_inside_folders(
+    query: Queries, request: WaitRequest, wait: Callable[[WaitRequest], Awaitable[Artifact]]
+) -> Artifact:
+    """Return the file's artifact; or that of a folder above it, with the path of the file."""
+    deadline = trio.current_time() + request.timeout
+    outcomes: list[Artifact | Exception] = []
+
+    def listed_folder() -> str | None:
+        if query.latest(request.kind, request.name) is not None:
+            return None
+        return next((name for name in folders_above(request.name) if query.latest(request.kind, name)), None)
+
+    async def wait_for_file() -> None:
+        try:
+            outcomes.append(await wait(request))
+        except Exception as error:  # The nursery would wrap it in a group.
+            outcomes.append(error)
+        nursery.cancel_scope.cancel()
+
+    if (folder := listed_folder()) is None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait_for_file)
+            while (folder := listed_folder()) is None:
+                await trio.sleep(_POLL)
+            nursery.cancel_scope.cancel()
+    for outcome in outcomes:
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+    assert folder is not None
+    whole = await wait(request._replace(name=folder, timeout=max(0.0, deadline - trio.current_time())))
+    inner = request.name.removeprefix(folder)
+    if whole.path is None or not await (path := trio.Path(whole.path, inner)).exists():
+        raise OperationFailed(f"version {whole.sequence} of {whole.text} has no {inner}")
+    return whole._replace(path=str(path)).noted(**vars(whole))
