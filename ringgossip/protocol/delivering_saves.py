@@ -14,7 +14,6 @@ No rule may hold a folder up for good. So a file goes ahead of its partners, wit
 - its partners have failed to keep up for several saves and minutes, as on a slow link.
 """
 
-import math
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice
@@ -23,7 +22,6 @@ from typing import Final, NamedTuple
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import WholeSaves
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.protocol.catalog.choice import Slot
@@ -35,7 +33,6 @@ _TORN_SECONDS: Final = 60.0  # until a file gives up on a whole save
 _BEHIND_SECONDS: Final = 10.0  # until `status` says that a folder is behind
 _MAX_LAG: Final = 600.0  # seconds for which a file waits while later saves arrive
 _AHEAD: Final = "is of a later save than other files of its folder"
-_SURVEY_SECONDS: Final = 2.0  # for which it is known what a lost author has left
 _MAX_CHECKED: Final = 250
 _MAX_SWAP: Final = 64  # A driver changes no more files in one batch.
 
@@ -75,7 +72,6 @@ class SaveDeliveries:
         self._query = folder.query
         self._by_author: dict[tuple[str, str], FolderVersions] = {}
         self._due: dict[Slot, deque[tuple[Slot, Record]]] = {}  # for each file of a whole save, all of them
-        self._surveys: dict[tuple[str, str], tuple[float, WholeSaves | None]] = {}  # by author, with a time
         self._waiting: dict[Slot, _Waiting] = {}
         self._dependants: dict[Slot, dict[Slot, None]] = {}  # the slots that wait for each
         self._searches: dict[Slot, _Search] = {}
@@ -124,7 +120,6 @@ class SaveDeliveries:
         self.changed()
         if not self._waiting:
             self._dependants.clear()
-            self._surveys.clear()
         for slot in list(islice(self._waiting, _MAX_CHECKED)):
             newest, decision, since = self._waiting[slot] = self._waiting.pop(slot)  # Now it is the last.
             if self._decide(slot, newest, since, now) != decision:
@@ -148,7 +143,7 @@ class SaveDeliveries:
                 return Decision(None)
             return Decision(newest, self._swap(slot, newest, versions))
         waited = now - since
-        is_torn = self._is_torn(newest, waited, now)
+        is_torn = versions.newest.choose(newest.name) is None
         if (
             self._gives_up(slot, newest, waited, now)
             if is_torn
@@ -165,18 +160,6 @@ class SaveDeliveries:
         if entry is not None and is_older(record, entry):
             return Decision(None, note=note, is_torn=is_torn)
         return Decision(record, self._swap(slot, record, versions), note, is_torn)
-
-    def _is_torn(self, newest: Record, waited: float, now: float) -> bool:
-        """This visits every file of a save, so it must not be repeated for each of thousands that arrive."""
-        is_living = self._query.is_living(newest.origin, now)
-        if is_living and waited < _TORN_SECONDS:
-            return False
-        author = newest.kind, newest.origin
-        surveyed_at, survey = self._surveys.get(author, (-math.inf, None))
-        if survey is None or now >= surveyed_at + (_TORN_SECONDS if is_living else _SURVEY_SECONDS):
-            survey = FolderVersions(self._folder, *author, now).newest
-            self._surveys[author] = now, survey
-        return survey.choose(newest.name) is None
 
     def _is_still_ahead(self, slot: Slot, newest: Record, versions: FolderVersions) -> bool:
         """Return whether a file that has gone ahead is still without a partner."""
@@ -227,10 +210,12 @@ class SaveDeliveries:
         if waited < _TORN_SECONDS:
             return False
         versions = self._versions(newest, now)
+        if not versions.is_delivered(slot) and versions.obtainable.choose(newest.name):
+            return False  # An earlier save is being fetched.
         if self._query.is_living(newest.origin, now):
             # Its next save may have overwritten an unsent partner. The last whole save stays then.
             return not versions.is_delivered(slot) or versions.has_unpublished_partner(newest)
-        return not self._folder.has_like(slot) and not versions.obtainable.choose(newest.name)
+        return not self._folder.has_like(slot)
 
     def _is_far_behind(self, slot: Slot, newest: Record, waited: float) -> bool:
         """A link may need more than any time for one save. So there must have been later ones meanwhile."""
