@@ -93,10 +93,13 @@ class Scanner(Marks):
         """Find out what `protocol/sharing/saves.py` needs to know of a mirror's changed files."""
         changed = [name for name in found if name not in known or known[name].done != found[name]]
         self.deliveries = {name for name in changed if self._is_delivery(self.top / name, found[name])}
+        own = [name for name in changed if name not in self.deliveries]
+        own.sort(key=lambda name: -self.modified(name, found[name]))
         # Closing a descriptor of a database would drop the locks of a connection in this process.
-        self.databases = {name for name in changed if name.endswith(DATABASES)}
-        saved = [name for name in changed if name not in self.deliveries and name not in self.databases]
-        saved.sort(key=lambda name: -self.modified(name, found[name]))
+        databases = {name for name in own if name.endswith(DATABASES)} | (found.keys() & self.databases)
+        unknown = (name for name in own[:_MAX_PROBED] if name not in databases)
+        self.databases = databases | {name for name in unknown if is_database_file(self.top / name)}
+        saved = [name for name in own if name not in self.databases]
         writers = {name: self._has_writer(name) for name in saved[:_MAX_PROBED]}
         self.being_written = {name for name in writers if writers[name]}
         self.without_writer = {name for name in writers if writers[name] is False}
