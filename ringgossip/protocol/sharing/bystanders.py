@@ -16,6 +16,7 @@ from ringgossip.kinds import KINDS
 
 _MAX_LOG_RATE: Final = 1e6  # bytes per second. A checkpoint in an unknown format grows faster.
 _APPENDS: Final = 3  # A log is reopened for each line; a checkpoint may pause once or twice.
+_AFTER_REWRITE: Final = 60.0  # A log may be begun again, but more often a checkpoint is being overwritten.
 _REWRITES: Final = 4  # A program may write its pointer two or three times in one save.
 
 
@@ -23,10 +24,10 @@ _REWRITES: Final = 4  # A program may write its pointer two or three times in on
 class Habit:
     """What has happened to one file since it was found."""
 
-    first: Signature
-    found_at: float
+    first: Signature  # since then it has only grown
+    grows_since: float
     changed_at: float = -math.inf
-    has_only_grown: bool = True
+    was_rewritten: bool = False
     appends: int = 0
     rewrites: int = 0  # since the last quiet moment, or the last save that took it along
     rewritten_since: float = math.inf
@@ -39,10 +40,11 @@ class Habit:
             self.rewrites = 0
             self.is_restless = False
         self.changed_at = now
-        if new.has_grown_from(old) and self.has_only_grown:
+        if new.has_grown_from(old):
             self.appends += 1
             return
-        self.has_only_grown = self.is_log = False
+        self.first, self.grows_since, self.appends = new, now, 0
+        self.was_rewritten, self.is_log = True, False
         if was_closed:
             self.rewritten_since = self.rewritten_since if self.rewrites else now
             self.rewrites += 1
@@ -50,8 +52,8 @@ class Habit:
 
     def looks_like_a_log(self, current: Signature, now: float, share: ShareFolder, *, is_open: bool) -> bool:
         """Return whether the file behaves like one. The caller knows its format."""
-        age = now - self.found_at
-        settle = share.settle_seconds
+        age = now - self.grows_since
+        settle = max(share.settle_seconds, _AFTER_REWRITE if self.was_rewritten else 0.0)
         is_slow = KINDS[share.kind].appends or current.size - self.first.size <= _MAX_LOG_RATE * age
-        is_going_on = is_open or (self.appends >= _APPENDS and self.changed_at >= self.found_at + settle)
-        return self.has_only_grown and age >= settle and is_slow and is_going_on
+        is_going_on = is_open or (self.appends >= _APPENDS and self.changed_at >= self.grows_since + settle)
+        return age >= settle and is_slow and is_going_on
