@@ -176,7 +176,7 @@ class ShareFolder:
             return False  # The user knows how long the writer pauses.
         if self.sidecars or self.after or self.folders is True:
             return False  # Other files say when a save is finished.
-        return self.sends_saves or self.kind in ("models", "npz")  # Only these kinds verify such files.
+        return self.kind in ("models", "npz")  # Only these kinds verify such files.
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""

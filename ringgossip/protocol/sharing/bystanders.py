@@ -53,7 +53,8 @@ class Habit:
     def looks_like_a_log(self, current: Signature, now: float, share: ShareFolder, *, is_open: bool) -> bool:
         """Return whether the file behaves like one. The caller knows its format."""
         age = now - self.grows_since
-        settle = max(share.settle_seconds, _AFTER_REWRITE if self.was_rewritten else 0.0)
-        is_slow = KINDS[share.kind].appends or current.size - self.first.size <= _MAX_LOG_RATE * age
+        is_guarded = KINDS[share.kind].appends  # The store tells a rewritten file of that kind from a log.
+        settle = max(share.settle_seconds, _AFTER_REWRITE if self.was_rewritten and not is_guarded else 0.0)
+        is_slow = is_guarded or current.size - self.first.size <= _MAX_LOG_RATE * age
         is_going_on = is_open or (self.appends >= _APPENDS and self.changed_at >= self.grows_since + settle)
         return age >= settle and is_slow and is_going_on
