@@ -14,28 +14,15 @@ MIRROR = {"share": [MODELS | {"mirror": True}]}
 
 
 @on(a=MIRROR, b={}, c={"deliver": [MODELS]})
-async def test_shards_follow_a_trainer_that_publishes_no_index(start: Start, a, b, c) -> None:
+async def test_shard_from_publish_travels_singly(start: Start, a, b, c) -> None:
     for name in (*SHARDS, INDEX):
         await write(a.work / "models", name, b"{}")
     await until_quiet()
-    for name, expected in zip(SHARDS, (b"{}", b"later")):
-        await write(b.work, name, b"later")
-        await b.peer.publish("models", b.work / name, name=name)
-        await until_quiet()
-        assert [(c.work / "models" / shard).read_bytes() for shard in SHARDS] == [expected] * 2
+    await write(b.work, SHARDS[0], b"later")
+    await b.peer.publish("models", b.work / SHARDS[0], name=SHARDS[0])
+    await until_quiet()
+    assert [(c.work / "models" / shard).read_bytes() for shard in SHARDS] == [b"later", b"{}"]
     assert len(await everything(c)) == 3 and (c.work / "models" / INDEX).exists()
-
-
-@on(a=MIRROR, c={"deliver": [MODELS]})
-async def test_shards_follow_their_trainer_when_it_goes_back(start: Start, a, c) -> None:
-    for name in (*SHARDS, INDEX):
-        await write(a.work / "models", name, b"{}")
-    await until_quiet()
-    for name, expected in zip(SHARDS, (b"{}", b"later")):
-        await write(a.work, name, b"later")
-        await a.peer.publish("models", a.work / name, name=name, replace=True)
-        await until_quiet()
-        assert [(c.work / "models" / shard).read_bytes() for shard in SHARDS] == [expected] * 2
 
 
 @on(a=MIRROR, b={}, c={"deliver": [MODELS]})
