@@ -105,8 +105,10 @@ async def test_last_whole_save_stays_if_a_killed_one_overwrites_an_unsent_file(r
     await save(run.a, 2, STUCK)
     await trio.sleep(8)
     await write(run.folder, OPTIMIZER, b"")
+    await run.a.stop()
+    await run.nursery.start(run.a.run)  # It finds that its copy is gone.
     await trio.sleep(200)
-    assert steps(run.b) == [1, 1] and is_incomplete(run.b)
+    assert steps(run.b) == [1, 1] and "no living node has" in str(run.b.peer.status()["problems"])
 
 
 @on_peers()
