@@ -178,6 +178,26 @@ async def test_cut_file_of_an_old_step_holds_back_no_complete_save(run: Run) -> 
 
 
 @on_peers()
+async def test_best_model_that_follows_its_save_helps_to_replace_the_last_one(run: Run) -> None:
+    await run.save("epoch-1", "best-1")
+    await run.save("epoch-2")
+    await run.save("epoch-3")
+    await run.save("epoch-4", delete="epoch-1", rest=3)
+    await run.save("best-4", delete="best-1", size=50, rest=40)
+    assert files(run) == {"epoch-2", "epoch-3", "epoch-4", "best-4"}
+
+
+@on_peers()
+async def test_file_that_is_longer_in_each_save_is_no_log(run: Run) -> None:
+    for step in range(1, 7):
+        await write(run.folder, "left", b"%d " % step)
+        await write(run.folder, "right", b"%d " % step * step)
+        await trio.sleep(3 if step > 1 else 8)
+        assert steps(run) == [step, step]
+        await trio.sleep(5)
+
+
+@on_peers()
 async def test_change_of_layout_ends_the_old_files(run: Run) -> None:
     await run.save("ckpt-1.bin")
     await run.save("ckpt-2.bin", delete="ckpt-1.bin")
@@ -247,7 +267,7 @@ async def test_save_stays_whole_if_the_peer_restarts_in_the_middle_of_it(run: Ru
         await run.nursery.start(run.a.run)
         for _ in range(5):
             await trio.sleep(3)
-            file.write(bytes(4_000_000))
+            file.write(bytes(9_000_000))  # A file that grows much more slowly is a log.
             virtual_time.touch(run.folder / "right")
             assert steps(run) == [1, 1]
     await trio.sleep(4)

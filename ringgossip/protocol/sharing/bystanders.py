@@ -39,6 +39,8 @@ class Habit:
         if now - self.changed_at >= settle:
             self.rewrites = 0
             self.is_restless = False
+            # A file that each save overwrites with a longer one seems to grow too, but only now and then.
+            self.first, self.grows_since, self.appends = old, now, 0
         self.changed_at = now
         if new.has_grown_from(old):
             self.appends += 1

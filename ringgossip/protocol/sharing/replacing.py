@@ -62,7 +62,20 @@ class _Index:
             self._saves.setdefault((file.record.origin, file.added_at), []).append(file)
 
     def successors(self, gone: list[File]) -> list[Record]:
-        """Return one file for each deleted one, from the nearest later save that has enough; else none."""
+        """Return one file for each deleted one, from the nearest later saves that have enough; else none.
+
+        A program may add its best model after the rest of a save has left, so each pattern may have a save of
+        its own. Killed saves all lack their last files, and so still do not add up to a whole one.
+        """
+        if matching := self._in_one_save(gone):
+            return matching
+        by_pattern: dict[str, list[File]] = {}
+        for file in gone:
+            by_pattern.setdefault(template(file.record.name), []).append(file)
+        parts = list(map(self._in_one_save, by_pattern.values())) if len(by_pattern) > 1 else []
+        return [record for part in parts for record in part] if all(parts) else []
+
+    def _in_one_save(self, gone: list[File]) -> list[Record]:
         added_at = gone[0].added_at
         by_pattern = [
             self._by_pattern.get(pattern, []) for pattern in shape_of(file.record.name for file in gone)

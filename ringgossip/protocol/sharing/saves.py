@@ -268,6 +268,10 @@ class Saves:
         is_kept = name in self._held or name in self._settling.unfinished
         return seen.done != seen.signature and not is_kept
 
+    def _has_left(self, name: str) -> bool:
+        seen = self._settling.seen.get(name)
+        return seen is not None and seen.done == seen.signature and name not in self._settling.refused
+
     def _was_refused(self, name: str) -> bool:
         """A file that waits for a name, a right or a token is retried on its own, and holds nothing up."""
         seen = self._settling.seen[name]
@@ -315,7 +319,7 @@ class Saves:
             return
         save = self.current
         # In a folder that is never quiet, a new reader would otherwise wait for all that was ever written.
-        earlier = [] if why else [name for name in save.sent.keys() - due if name in settling.seen]
+        earlier = [] if why else [name for name in save.sent.keys() - due if self._has_left(name)]
         save.sent |= {name: save.files[name] for name in due if name in save.files}
         save.sent_at = now
         save.is_endless |= bool(why)
