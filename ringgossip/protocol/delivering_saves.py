@@ -7,7 +7,7 @@ lost with its author, the last whole one is fetched from the previous versions t
 Several renames are not atomic, and shards of two saves load together without any error. So a shard index is
 removed during the batch, and delivered after it.
 
-No rule may hold a folder up for good. So a file goes ahead of its partners, with a warning, if
+No rule may block a folder indefinitely. So a file goes ahead of its partners, with a warning, if
 
 - the folder has nothing like it, and the cluster has no whole save;
 - its author is alive, and for a minute has not published a partner, or has none to go with a new name;

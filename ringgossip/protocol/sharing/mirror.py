@@ -80,7 +80,7 @@ class _Deletion:
 
     @property
     def moment(self) -> float:
-        """What tells it from other deletions of its save. A folder that is never quiet has only one save."""
+        """Separates the deletions of a folder that is never quiet, and so has only one save."""
         is_endless = self.save is not None and self.save.is_endless
         return self.at if is_endless else 0.0
 

@@ -83,7 +83,7 @@ class _Index:
         if self._adds_up:
             return _matching(gone, merge(*(_after(files, added_at) for files in by_pattern), key=_added_at))
         tried = set()
-        # Two saves that came too fast to be told apart are one, and the second may replace the first.
+        # Two saves within the settle time are published as one, and the second may replace the first.
         for file in _after(min(by_pattern, key=len), added_at - 1):
             if (save := (file.record.origin, file.added_at)) not in tried:
                 tried.add(save)

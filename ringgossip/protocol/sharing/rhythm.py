@@ -1,4 +1,4 @@
-"""Tell saves apart that come faster than the settle time, before any is known to be usual.
+"""Separate saves that come faster than the settle time, before any is known to be usual.
 
 Such a folder is never quiet, so nothing would ever be learned. But if the same files are overwritten again
 and again, the longest pauses are those between the saves. New names alone show nothing: thirty shards,
