@@ -51,7 +51,7 @@ def test_every_link_leads_to_a_page_and_its_heading() -> None:
 
 
 def test_the_readme_and_help_list_every_page_in_the_same_parts_and_words() -> None:
-    row = r"^\| (?:\*\*(.+)\*\* )?\| \[(\w+)\]\(ringgossip/docs/\2\.md\) \| (.+) \|$"
+    row = r"^\| (?:\*\*(.+)\*\* )?\| \[([\w-]+)\]\(ringgossip/docs/\2\.md\) \| (.+) \|$"
     assert re.findall(row, TEXTS["README.md"], re.MULTILINE) == [
         ("" if at else part, topic, about)
         for part, topics in PARTS.items()
@@ -64,7 +64,7 @@ def test_the_readme_and_help_list_every_page_in_the_same_parts_and_words() -> No
 def test_messages_name_existing_topics_and_nothing_installs_ringgossip_from_a_registry() -> None:
     code = [path.read_text(encoding="utf-8") for path in (REPOSITORY / "ringgossip").rglob("*.py")]
     text = "\n".join([*code, *TEXTS.values()])
-    assert set(re.findall(r"`ringgossip help ([a-z]+)`", text)) <= {*TOPICS, *COMMANDS}
+    assert set(re.findall(r"`ringgossip help ([a-z-]+)`", text)) <= {*TOPICS, *COMMANDS}
     assert re.findall(r"pip install ['\"]?ringgossip.*", text) == []
 
 
@@ -123,7 +123,7 @@ def test_the_problems_page_explains_every_answer_of_explain() -> None:
 
 
 def test_the_stories_page_has_every_key_of_a_story() -> None:
-    words = set(re.findall(r"\w+", TEXTS["stories.md"]))
+    words = set(re.findall(r"\w+", TEXTS["simulation.md"]))
     blocks = (StoryFile, PeerBlock, *STORY_BLOCKS.values(), *TASKS.values())
     tables = (*(block.model_fields for block in blocks), TASKS, FAULTS, ALWAYS, EVENTUALLY, SEEN)
     keys = {key for table in tables for key in table}

@@ -1,4 +1,4 @@
-"""Follow the manual's migration page as written, from the hosts file to a replicated game and model.
+"""Follow the manual's page on the sync daemon as written, from the hosts file to a replicated game and model.
 
 Each block that names this file as its checker starts with a comment that says which machine runs it.
 """
@@ -42,7 +42,7 @@ def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> 
         (service / "models/best.pth").write_bytes(weights)
         (service / "models/best.pth.sha256").write_text(hashlib.sha256(weights).hexdigest())
     try:
-        for block in PAGES["migration.md"]:
+        for block in PAGES["facade.md"]:
             if block.marks.get("checked by") != "tests/test_migration.py":
                 continue
             where, _, text = block.text.partition("\n")

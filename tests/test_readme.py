@@ -43,7 +43,7 @@ from ringgossip.simulation.stories.schema import read_story
 
 DATA = "/var/lib/ringgossip"
 ROOTS = ("/srv/", DATA)
-SIMULATING = ("simulation.md", "stories.md")  # pages whose examples run whole stories
+SIMULATING = ("simulation.md",)  # pages whose examples run whole stories
 MARKS = {"on", "file", "needs", "output", "checked by", "walk", "first", "sample"}
 
 
@@ -309,8 +309,8 @@ def test_the_readme_can_be_followed_between_two_network_namespaces(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_enrolling_can_be_followed_from_its_first_command_to_its_last(cluster: Machines) -> None:
-    follow(cluster, "enrolling.md")
+def test_enrolled_machine_of_the_guide_gets_the_model(cluster: Machines) -> None:
+    follow(cluster, "members.md")
     written, delivered = (cluster.here(name) / "checkpoints/model.pth" for name in ("A", "gpu-1"))
     assert delivered.read_bytes() == written.read_bytes()
 
@@ -331,7 +331,7 @@ def test_every_node_yaml_is_valid_on_the_first_machine(cluster: Machines, tmp_pa
     [
         pytest.param(name, marks=[pytest.mark.slow] if name in SIMULATING else [])
         for name in PAGES
-        if name not in ("README.md", "enrolling.md")
+        if name not in ("README.md", "members.md")
     ],
 )
 def test_a_page_of_the_manual_can_be_followed(cluster: Machines, page: str) -> None:

@@ -32,7 +32,7 @@ from netns import Lan, run
 from waiting import until
 
 MACHINES = ("A", "B", "C", "gpu-1", "gpu-2", "spot", "trainer", "laptop")
-OWN_CLUSTER = ("README.md", "starting.md", "migration.md", "simulation.md")  # These need no A and B first.
+OWN_CLUSTER = ("README.md", "starting.md", "facade.md", "simulation.md")  # These need no A and B first.
 USER = 4242
 ENTER = f"""
 hostname "$0" && mount --bind "$WALK/$0/home" /home && mount --bind "$WALK/$0/srv" /srv &&

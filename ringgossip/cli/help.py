@@ -20,75 +20,73 @@ from ringgossip.errors import UsageError
 # part of the manual -> topic -> summary. Topics are released names. Give no new one a command's name:
 # it would hide that command's options from `ringgossip help COMMAND`.
 PARTS = {
-    "Start": {
-        "starting": "start a cluster with one command on each machine, and add settings",
-    },
     "Guides": {
-        "sharing": "publish what a program writes to a folder, or a single file",
-        "delivering": "put files where a program looks, and run a command when they arrive",
-        "folders": "send a checkpoint of several files whole, with its checksum or pointer",
-        "databases": "share a database or a log while it is written",
-        "collecting": "collect all games, or the rows of any table, in one database",
-        "retention": "expire old data, roll back a bad model, and free disk space",
-        "operation": "monitor a cluster, and run a peer under systemd, docker or Kubernetes",
-        "renting": "add rented machines with a token, and survive the loss of a spot instance",
-        "enrolling": "give a machine a name and credentials of its own",
-        "members": "remove a node, lock out a stolen machine, or revoke a token",
-        "recovery": "back up the first machine, and replace it",
+        "starting": "connect two machines, add settings and a second trainer, and plan your disks",
+        "rsync": "replace a loop of rsync, and see what happens in everyday situations",
+        "mirrors": "the seven rules by which checkpoints arrive and are deleted",
+        "sharing": "choose what is sent and where it arrives, and run a command for each file",
+        "databases": "share live databases and logs, and collect all games in one database",
+        "pipelines": "run a Trainer, KataGo, TensorBoard or a self-play loop unchanged",
+        "retention": "roll back a bad model, expire old data, and free disk space",
+        "operation": "check and monitor a cluster, and run a peer as a service or in a container",
+        "renting": "add rented machines or Slurm jobs, and survive the loss of a spot instance",
+        "members": "enroll a machine, remove one, or lock out a stolen one",
+        "recovery": "back up the keys, replace the first machine, or start over",
         "bucket": "keep a copy in S3 or on a NAS, and give all machines back",
         "networks": "connect nodes through NAT, firewalls, HTTPS or ssh",
         "upgrades": "upgrade a cluster, or go back",
-        "pipelines": "run a Trainer, KataGo, TensorBoard or a self-play loop unchanged",
-        "recipes": "publish from PyTorch, Lightning, Hugging Face or Ray",
-        "migration": "move from rsync or the sync daemon, and keep the daemon's API",
-        "simulation": "test your cluster against faults, and choose a simulator",
-        "questions": "find the log, name a player, start over, or use Slurm or NFS",
     },
-    "Concepts": {
-        "concepts": "the glossary, which version you get, what is deleted when, and the guarantees",
+    "Guarantees": {
+        "guarantees": "what is kept, what is deleted and when, and what ringgossip cannot know",
+    },
+    "Reference and design": {
+        "concepts": "the twelve terms, and which version of a file you get",
+        "commands": "every command, its exit codes and what --json prints",
+        "configuration": "every key of node.yaml, such as bandwidth limits; variables; reloading",
+        "problems": "problem codes, log lines and the answers of explain",
+        "python": "the client and the embedded peer: methods, events and errors",
+        "recipes": "complete programs that publish from PyTorch, Lightning, Hugging Face or Ray",
+        "kinds": "what is checked in each kind; names, metadata and custom kinds",
+        "rules": "shared and delivered folders: checkpoint folders, sidecars and pointers",
+        "sqlite": "live and collected databases: locks, tight disks and deleted games",
+        "lifetimes": "expiry, earlier versions, offload, keep, stop and drain",
         "placement": "which node gets what: roles, copies, and traffic between regions",
         "security": "rights, quotas and the threat model",
-    },
-    "Reference": {
-        "configuration": "every key of node.yaml, such as bandwidth limits; variables; reloading",
-        "commands": "every command, its exit codes and what --json prints",
-        "python": "the client and the embedded peer: methods, events and errors",
-        "problems": "problem codes, log lines and the answers of explain",
-        "kinds": "what is checked in each kind; names, metadata and custom kinds",
-        "mirrors": "the rules of a mirror: when a save leaves, and when a deletion spreads",
-        "rules": "the exact rules of shared and delivered folders",
-        "sqlite": "the exact rules of live and collected databases",
-        "lifetimes": "the exact rules of expiry, rollback, offload, keep, stop and drain",
-        "monitoring": "the status port, lag, the systemd unit and the start script",
-        "routes": "the routes between nodes, and the HTTPS port",
-        "facade": "the sync daemon's API, hosts file and variables",
         "storage": "the data folder and the bucket",
-    },
-    "For contributors": {
+        "facade": "the sync daemon of RingRift: its hosts file, API and variables",
+        "simulation": "test a cluster against faults, write stories, and compare settings",
         "design": "protocol, wire and data formats, limits of scale",
         "measurements": "measured speed and cost, with command and hardware",
-        "stories": "write a simulated cluster as YAML, search for faults, and compare settings",
     },
 }
 TOPICS = {topic: about for topics in PARTS.values() for topic, about in topics.items()}
 # a released topic, or a word that users try -> the page that covers it
 ALIASES = {
     "backup": "recovery",
-    "collector": "collecting",
-    "experiments": "stories",
-    "faq": "questions",
+    "collecting": "databases",
+    "collector": "databases",
+    "delivering": "sharing",
+    "enrolling": "members",
+    "experiments": "simulation",
+    "faq": "operation",
+    "folders": "rules",
     "history": "retention",
-    "lifecycle": "concepts",
+    "lifecycle": "guarantees",
+    "migration": "facade",
+    "monitoring": "operation",
     "publishing": "sharing",
+    "questions": "operation",
     "revoking": "members",
+    "routes": "networks",
     "selfplay": "pipelines",
     "services": "operation",
-    "sidecars": "folders",
+    "sidecars": "rules",
     "simulators": "simulation",
     "space": "retention",
     "spot": "renting",
+    "stories": "simulation",
     "systemd": "operation",
-    "tables": "collecting",
+    "tables": "databases",
 }
 
 
@@ -135,7 +133,7 @@ def page(topic: str) -> str:
         words, target = link.groups()
         return words if target == topic else f"{words} (`ringgossip help {target}`)"
 
-    return re.sub(r"\[([^]]+)\]\((\w+)\.md(?:#[\w-]+)?\)", reference, text)
+    return re.sub(r"\[([^]]+)\]\(([\w-]+)\.md(?:#[\w-]+)?\)", reference, text)
 
 
 def _source(topic: str) -> str:

@@ -28,7 +28,8 @@ def test_json_lists_every_released_topic(capsys: Captured) -> None:
         "members migration networks operation placement publishing python recipes selfplay simulation "
         "simulators stories upgrades collector concepts databases enrolling experiments facade history "
         "pipelines problems renting retention revoking routes rules security services sharing sidecars space "
-        "spot starting storage tables"
+        "spot starting storage tables backup faq lifetimes mirrors monitoring questions recovery sqlite "
+        "systemd"
     )
     assert main(["help", "--json"]) == 0
     assert set(released.split()) <= {row["topic"] for row in json.loads(capsys.readouterr().out)["topics"]}
@@ -39,7 +40,7 @@ def test_a_page_is_plain_text_in_a_pipe(topic: str, capsys: Captured) -> None:
     assert main(["help", topic]) == 0
     said = capsys.readouterr().out
     assert said.startswith("# ") and "<!--" not in said and "\x1b" not in said
-    assert not re.search(r"\]\(\w+\.md", said), "a link that nobody can follow here"
+    assert not re.search(r"\]\([\w-]+\.md", said), "a link that nobody can follow here"
 
 
 def test_unknown_topic_gets_a_suggestion(capsys: Captured) -> None:

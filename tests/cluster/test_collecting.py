@@ -124,7 +124,7 @@ def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_pa
         trainer.client.publish("games", str(since["path"]))
 
     # The manual's example reads each game exactly once.
-    recipe, window, _ = blocks("collecting.md", "python")
+    *_, recipe, window, _ = blocks("databases.md", "python")
 
     def exported() -> list[str]:
         return printed(recipe, trainer, tmp_path)
@@ -142,7 +142,7 @@ def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_pa
 
 
 def test_the_manual_rates_models_from_the_matches_of_two_workers(cluster: Cluster, tmp_path: Path) -> None:
-    settings, program = blocks("collecting.md", "yaml")[-1], blocks("collecting.md", "python")[-1]
+    settings, program = blocks("databases.md", "yaml")[-1], blocks("databases.md", "python")[-1]
     rater = cluster.node("rater", **yaml.safe_load(settings)).start()
     # Both workers use the id 1, and one also plays on another board.
     rows = {

@@ -15,7 +15,7 @@ def load(tmp_path: Path, text: str) -> PeerConfig:
 
 
 def test_examples_of_the_manual(tmp_path: Path) -> None:
-    pages = TEXTS["delivering.md"] + TEXTS["folders.md"]
+    pages = TEXTS["sharing.md"].split("## Deliver files")[1] + TEXTS["rules.md"]
     blocks = [part.split("```")[0] for part in pages.split("```yaml\n")[1:]]
     config, *others = (load(tmp_path, block) for block in blocks)
     [models] = config.deliver

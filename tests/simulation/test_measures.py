@@ -202,7 +202,7 @@ def test_settle_time_ends_with_the_last_copy_at_any_size(tmp_path: Path, peers: 
 
 
 def test_every_measure_was_computed_here_and_is_in_the_manual() -> None:
-    manual = Path(ringgossip.__file__).parent / "docs/stories.md"
+    manual = Path(ringgossip.__file__).parent / "docs/simulation.md"
     assert set(MEASURES) - set(re.findall(r"`(\w+)`", manual.read_text(encoding="utf-8"))) == set()
     if len(SEEN) > 12:  # otherwise only part of this file was run
         assert set(MEASURES) - set(SEEN) == set()
