@@ -269,7 +269,9 @@ class Publisher:
         prepared = store.prepare(kind, what.source, name, what.metadata, *how)
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
-            raise OperationFailed(f"{what.source} changed while it was read")
+            # The next save has overtaken this one. A refusal would let the other files leave without it.
+            failure = OperationFailed if what.earlier is None else Unfinished
+            raise failure(f"{what.source} changed while it was read")
         if kind == "models" and not (prepared.size or may_be_empty):
             store.discard(prepared)
             reason = "it is empty, which some members refuse: upgrade them to 0.7.0"

@@ -55,7 +55,8 @@ def test_overwritten_files_one_second_apart_arrive_whole(tmp_path, taught):
         for step in range(2, 32):
             await save_pair(run, step)
             await trio.sleep(1)
-        assert min(steps(run)) >= 20 and len(set(steps(run))) == 1
+            assert len(set(steps(run))) == 1
+        assert min(steps(run)) >= 20
 
     story(tmp_path)
 

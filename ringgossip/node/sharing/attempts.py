@@ -219,7 +219,7 @@ class Attempts:
         if isinstance(outcome, PassNotDue):
             seen.busy = False
             return  # Nothing was tried, so a flush still has its attempt.
-        seen.tried_at, seen.content = started, None
+        seen.tried_at, seen.tried, seen.content = started, signature, None
         seen.is_stump = isinstance(outcome, Stump)
         seen.is_cut = isinstance(outcome, ArtifactRefused) and not isinstance(outcome, Unfinished)
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""

@@ -275,7 +275,7 @@ class Saves:
     def _was_refused(self, name: str) -> bool:
         """A file that waits for a name, a right or a token is retried on its own, and holds nothing up."""
         seen = self._settling.seen[name]
-        return name in self._settling.refused and seen.tried_at >= seen.since
+        return name in self._settling.refused and seen.tried == seen.signature
 
     def _may_try(self, names: Iterable[str], now: float) -> bool:
         return all(self._settling.may_try(name, now) for name in names)

@@ -49,7 +49,8 @@ class Seen:
     unsettled_since: float = math.inf  # the first scan that found it unfinished, since it was last finished
     done: Signature | None = None  # its signature when it was published or refused
     tried_at: float = -math.inf  # when the last completed attempt to publish it began
-    done_at: float = -math.inf  # the same, for the last attempt that set `done`
+    tried: Signature | None = None  # the state that this attempt was for
+    done_at: float = -math.inf  # when the last attempt began that set `done`
     busy: bool = False
     not_before: float = 0.0
     waited: bool = False  # a listed name above or below it has kept it from being published
