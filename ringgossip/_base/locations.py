@@ -52,6 +52,11 @@ def used_data() -> Path | None:
     return default_data() if (default_data() / "index.db").exists() else None
 
 
+def token_copy(data: Path, name: str) -> Path:
+    """Return where `ringgossip token` stores a token so that the peer on `data` extends it."""
+    return data / f"join.{name}.token"
+
+
 def last_command(data: Path | str) -> list[str]:
     """Return the words of the command that last ran a peer on this data folder; none if that is unknown."""
     import shlex
@@ -69,11 +74,14 @@ def last_flag(data: Path | str, flag: str) -> str:
 
 
 class FolderFlag(NamedTuple):
-    """One `--share`, `--mirror` or `--deliver` of a command."""
+    """One `--share`, `--mirror` or `--deliver` of a command, with the other flags that apply to it."""
 
     option: str
     kind: str
     folder: Path
+    exclude: tuple[str, ...] = ()
+    replace: bool = False
+    by_node: bool = False
 
     @property
     def key(self) -> str:
@@ -88,11 +96,17 @@ class FolderFlag(NamedTuple):
 
 def last_folder_flags(data: Path | str) -> list[FolderFlag]:
     """Return the folders in `last_command`."""
+    words = last_command(data)
+    exclude = tuple(value for option, value in pairwise(words) if option == "--exclude")
     flags = []
-    for option, value in pairwise(last_command(data)):
-        if option in ("--share", "--mirror", "--deliver"):
-            kind, _, folder = value.partition("=")
-            flags.append(FolderFlag(option, kind, Path(folder)))
+    for option, value in pairwise(words):
+        kind, _, folder = value.partition("=")
+        if option in ("--share", "--mirror"):
+            flags.append(FolderFlag(option, kind, Path(folder), exclude))
+        elif option == "--deliver":
+            flags.append(
+                FolderFlag(option, kind, Path(folder), (), "--replace" in words, "--by-node" in words)
+            )
     return flags
 
 

@@ -17,6 +17,7 @@ GROUPS = {
     "Get started": {
         "start": ("ringgossip.cli.start", "create a cluster, share folders, and run the peer"),
         "join": ("ringgossip.cli.peer", "join a cluster with a token, and run the peer"),
+        "stop": ("ringgossip.cli.stop", "stop the local peer, and report what stayed behind"),
         "demo": ("ringgossip.cli.demo", "run five peers and a writer on this machine, and check them"),
         "help": ("ringgossip.cli.help", "show a page of the manual, or list its pages"),
     },
@@ -61,7 +62,7 @@ GROUPS = {
     "Manage members": {
         "init": ("ringgossip.cli.authority", "create a cluster: its authority and gossip key"),
         "enroll": ("ringgossip.cli.authority", "write the credentials of one node"),
-        "token": ("ringgossip.cli.authority", "print a token with which machines can join"),
+        "token": ("ringgossip.cli.authority", "print the join token, or make one with other rights"),
         "extend": ("ringgossip.cli.extend", "move the end of a token, without touching its machines"),
         "revoke": ("ringgossip.cli.retire", "revoke a node's credentials, or a token"),
         "retire": ("ringgossip.cli.retire", "unlist everything a removed node published"),

@@ -3,10 +3,12 @@
 import os
 import shlex
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
-from ringgossip._base.locations import AUTHORITY, CREDENTIALS
+from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN, token_copy
 from ringgossip._base.text import utc_text
 from ringgossip.cli.options import (
     data_option,
@@ -17,23 +19,45 @@ from ringgossip.cli.options import (
     unused_data_option,
 )
 from ringgossip.cli.output import emit, note
-from ringgossip.config.environment import configured_data
+from ringgossip.config.environment import configured_data, local_data
 from ringgossip.errors import PeerGone, UsageError
 
+if TYPE_CHECKING:
+    from ringgossip.identity.tokens import Token
 
-def locate(place: Path, data: Path | None, output: Path | None = None) -> tuple[Path, Path | None]:
+
+def locate(place: Path | None, data: Path | None, output: Path | None = None) -> tuple[Path, Path | None]:
     """Return the authority's folder and the peer to use.
 
     `start` keeps the authority in its data folder. Either folder then names the authority, and that peer is
-    the default destination of an order.
+    the default destination of an order. Without a `place`, it is the authority of the local peer.
     """
     from ringgossip.identity.authority import AUTHORITY_KEY
 
-    if (place / AUTHORITY / AUTHORITY_KEY).is_file() and not (place / AUTHORITY_KEY).is_file():
+    if place is None:
+        if (folder := data or local_data()) is None:
+            raise UsageError(
+                "no peer has run on this machine, so there is no authority: run `ringgossip start` first, "
+                "or name the authority's folder, or the peer's with --data DIR"
+            )
+        place = folder / AUTHORITY
+    elif (place / AUTHORITY / AUTHORITY_KEY).is_file() and not (place / AUTHORITY_KEY).is_file():
         place /= AUTHORITY
     home = place.absolute().parent
     started = place.name == AUTHORITY and (home / CREDENTIALS).is_dir() and (home / "index.db").is_file()
     return place, home if started and data is None and output is None else data
+
+
+def authority_and_subject(first: str | None, second: str | None) -> tuple[Path | None, str | None]:
+    """Interpret `[AUTHORITY] SUBJECT`. A single argument is the subject, unless it is an authority."""
+    from ringgossip.identity.authority import AUTHORITY_KEY
+
+    if first is None:
+        return None, None
+    keys = (Path(first, AUTHORITY_KEY), Path(first, AUTHORITY, AUTHORITY_KEY))
+    if second is None and not any(map(os.path.lexists, keys)):
+        return None, first
+    return Path(first), second
 
 
 # --- init -------------------------------------------------------------------------------------
@@ -89,7 +113,7 @@ _CREDENTIALS_DIR = "/etc/ringgossip"
 
 
 @click.command("enroll")
-@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@click.argument("folder", metavar="[DIR]", required=False, type=click.Path(path_type=Path))
 @click.option("--node", required=True, metavar="NAME", help="The node's name in this cluster.")
 @click.option(
     "-o",
@@ -105,12 +129,18 @@ _CREDENTIALS_DIR = "/etc/ringgossip"
     help="What the node may publish: kinds, name patterns (models:draft-*), all or none. [default: all]",
 )
 @reads_option
+@data_option
 @json_option
-@unused_data_option
 def enroll_command(
-    folder: Path, node: str, output: Path | None, may: tuple[str, ...], reads: tuple[str, ...], as_json: bool
+    folder: Path | None,
+    node: str,
+    output: Path | None,
+    may: tuple[str, ...],
+    reads: tuple[str, ...],
+    data: Path | None,
+    as_json: bool,
 ) -> None:
-    """Write credentials for one node, signed by the authority in DIR.
+    """Write credentials for one node, signed by the authority in DIR (by default, the local peer's).
 
     To replace a machine, enroll the same name again: the new credentials supersede the old ones on all nodes
     at once.
@@ -119,7 +149,7 @@ def enroll_command(
     from ringgossip.identity.certificate import read_rights
     from ringgossip.identity.credentials import Credentials
 
-    folder, _ = locate(folder, None)
+    folder, _ = locate(folder, data)
     written = enroll(folder, node, output, may=read_rights(may, "--may"), reads=read_rights(reads, "--reads"))
     credentials = Credentials.load(written)
     generation = credentials.certificate.generation
@@ -164,10 +194,11 @@ def _next_steps(written: Path, node: str, cluster: str, generation: int) -> str:
 # --- token ------------------------------------------------------------------------------------
 
 _MAX_SEEDS = 5
+_TOKEN_OPTIONS = ("names", "may", "reads", "ephemeral", "expires", "seeds")  # those that describe a new token
 
 
 @click.command("token")
-@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@click.argument("folder", metavar="[DIR]", required=False, type=click.Path(path_type=Path))
 @click.option(
     "--names",
     metavar="PATTERN",
@@ -190,9 +221,7 @@ _MAX_SEEDS = 5
 @click.option(
     "--expires",
     metavar="TIME",
-    default="7d",
-    show_default=True,
-    help="The token's lifetime, such as 12h or 7d; at most 90d.",
+    help="The token's lifetime, such as 12h; at most 90d. [default: the peer extends it; with DIR, 7d]",
 )
 @click.option(
     "--seeds",
@@ -209,43 +238,53 @@ _MAX_SEEDS = 5
 @data_option
 @json_option
 def token_command(
-    folder: Path,
+    folder: Path | None,
     names: str,
     may: tuple[str, ...],
     reads: tuple[str, ...],
     ephemeral: bool,
-    expires: str,
+    expires: str | None,
     seeds: str | None,
     output: Path | None,
     data: Path | None,
     as_json: bool,
 ) -> None:
-    """Print a join token, signed by the authority in DIR. Machines use it with `ringgossip join`.
+    """Print the cluster's join token, or make a new one. Machines use it with `ringgossip join`.
 
-    Keep the token secret: anyone who has it can start peers until it expires. When it expires, all of those
-    peers leave the cluster, unless you `extend` it. One token serves many machines; each generates its own
-    key.
+    Alone, or with -o, this gives the token that `ringgossip start` made. With DIR, or with an option that
+    describes a token, it makes a new one, signed by the authority in DIR or by that of the local peer.
+
+    Keep a token secret: anyone who has it can start peers. One token serves many machines; each generates its
+    own key. When a token expires, all its peers leave the cluster. The local peer prevents that by extending
+    it every day, unless you give DIR or --expires: then `extend` it yourself.
     """
     from ringgossip.identity.authority import require_authority
     from ringgossip.identity.certificate import read_rights
-    from ringgossip.identity.tokens import make_token
+    from ringgossip.identity.tokens import EXTENDED_VALIDITY, make_token
 
-    folder, data = locate(folder, data)
-    require_authority(folder)
-    asked = _parse_seeds(seeds) if seeds else _default_seeds(data)
-    token = make_token(
-        folder,
-        names,
-        validity=duration(expires),
-        seeds=asked,
-        ephemeral=ephemeral,
-        may=read_rights(may, "--may"),
-        reads=read_rights(reads, "--reads"),
-    )
-    ends = utc_text(token.grant.not_after)
-    name = token.grant.token
+    source = click.get_current_context().get_parameter_source
+    is_new = folder is not None or any(source(name) is not ParameterSource.DEFAULT for name in _TOKEN_OPTIONS)
+    peer_extends = folder is None and expires is None
+    authority, data = locate(folder, data)
+    if is_new:
+        require_authority(authority)
+        token = make_token(
+            authority,
+            names,
+            validity=EXTENDED_VALIDITY if peer_extends else duration("7d" if expires is None else expires),
+            seeds=_parse_seeds(seeds) if seeds else _default_seeds(data),
+            ephemeral=ephemeral,
+            may=read_rights(may, "--may"),
+            reads=read_rights(reads, "--reads"),
+        )
+    else:
+        token = _join_token(authority.parent)
+    name, ends = token.grant.token, None if peer_extends else utc_text(token.grant.not_after)
     if output is not None:
-        write_token(output, token.text(), folder)
+        write_token(output, token.text(), authority)
+    is_in_data = output is not None and _is_extended_there(output, authority)
+    if is_new and peer_extends and not is_in_data:
+        write_token(token_copy(authority.parent, name), token.text(), authority)
     result = {
         "token": token.text() if output is None else None,
         "name": name,
@@ -257,14 +296,35 @@ def token_command(
     }
     if not as_json:
         rights = rights_phrase(token.grant.may, token.grant.reads)
-        note(f"{name} admits {token.names} until {ends}; they may {rights}.")
-        if output and output.match("join.*token") and output.resolve().parent / AUTHORITY == folder.resolve():
+        note(f"{name} admits {token.names}{f' until {ends}' if ends else ''}; they may {rights}.")
+    if is_new and not as_json:
+        subject = name if folder is None else f"{shlex.quote(str(authority))} {name}"
+        if is_in_data:
             note("The peer on that folder extends it for as long as the file stays there.")
+        elif peer_extends:
+            note("The peer on this machine extends it every day.")
         else:
-            note(f"To extend it: ringgossip extend {folder} {name} --expires 30d")
-        note(f"To revoke it: ringgossip revoke {folder} {name}")
+            note(f"To extend it: ringgossip extend {subject} --expires 30d")
+        note(f"To revoke it: ringgossip revoke {subject}")
     if output is None or as_json:
         emit(result, as_json, token.text)
+
+
+def _join_token(data: Path) -> "Token":
+    """Return the token that `start` wrote into this data folder."""
+    from ringgossip.identity.tokens import read_token, token_text
+
+    if not os.path.lexists(data / JOIN_TOKEN):
+        raise UsageError(
+            f"there is no {data / JOIN_TOKEN}: run this on the machine that runs `ringgossip start`, "
+            "or make a new token with `ringgossip token DIR`, where DIR is the authority's folder"
+        )
+    return read_token(token_text(data / JOIN_TOKEN))
+
+
+def _is_extended_there(file: Path, authority: Path) -> bool:
+    """Return whether the peer beside the authority extends a token in this file."""
+    return file.match("join.*token") and file.resolve().parent / AUTHORITY == authority.resolve()
 
 
 def write_token(file: Path, text: str, authority: Path) -> None:
@@ -339,24 +399,25 @@ def name_of_token(given: str) -> str:
 
 
 @click.command("rotate-keys")
-@click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
+@click.argument("place", metavar="[DIR|FILE]", required=False, type=click.Path(path_type=Path))
 @order_option
 @data_option
 @json_option
-def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_json: bool) -> None:
+def rotate_keys_command(place: Path | None, output: Path | None, data: Path | None, as_json: bool) -> None:
     """Give all members a new gossip key, for example after revoking a node that knew the old one.
 
-    DIR is the folder that `ringgossip init` created. The local peer forwards the key to all members. They
-    start encrypting with it 10 seconds later, and reject older keys a minute after that. An offline member
-    receives the key when it returns.
+    DIR is the authority's folder, by default the local peer's. That peer forwards the key to all members.
+    They start encrypting with it 10 seconds later, and reject older keys a minute after that. An offline
+    member receives the key when it returns.
 
     With -o the order is written to a file, for `ringgossip rotate-keys FILE` on a machine with a peer. That
     file contains the key: keep it secret.
     """
     from ringgossip.identity.authority import keep_gossip_key, order_gossip_key
 
+    is_order = place is not None and not place.is_dir()
     place, data = locate(place, data, output)
-    if not place.is_dir():
+    if is_order:
         packed = _read_key_order(place)
         with local_client(data) as client:
             _print_rotation(client.new_gossip_key(packed), as_json)
@@ -380,7 +441,7 @@ def _read_key_order(file: Path) -> bytes:
     try:
         return bytes.fromhex(content.decode("ascii"))
     except ValueError:
-        how = "`ringgossip rotate-keys DIR -o FILE` writes one"
+        how = "`ringgossip rotate-keys -o FILE` writes one"
         raise UsageError(f"{file} is not an order for a gossip key: {how}") from None
 
 

@@ -1,12 +1,13 @@
 """The command `extend`: sign, write or submit the order that moves the end of a join token."""
 
+import os
 from pathlib import Path
 from typing import Any
 
 import click
 
 from ringgossip._base.text import names_text, utc_text
-from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
+from ringgossip.cli.authority import authority_and_subject, locate, name_of_token, order_option, write_output
 from ringgossip.cli.options import data_option, duration, json_option, local_client, read_input
 from ringgossip.cli.output import emit
 from ringgossip.config.environment import local_data
@@ -14,34 +15,40 @@ from ringgossip.errors import PeerMisbehaved, UsageError
 
 
 @click.command("extend")
-@click.argument("place", metavar="AUTHORITY|FILE", type=click.Path(path_type=Path))
-@click.argument("token", metavar="[TOKEN]", required=False)
+@click.argument("first", metavar="[AUTHORITY]", required=False)
+@click.argument("second", metavar="TOKEN|FILE", required=False)
 @click.option("--expires", metavar="TIME", help="The new end, counted from now, such as 30d; at most 90d.")
 @order_option
 @data_option
 @json_option
 def extend_command(
-    place: Path, token: str | None, expires: str | None, output: Path | None, data: Path | None, as_json: bool
+    first: str | None,
+    second: str | None,
+    expires: str | None,
+    output: Path | None,
+    data: Path | None,
+    as_json: bool,
 ) -> None:
     """Move the end of a join token to a later date, without touching the machines that use it.
 
-    AUTHORITY is the folder that `ringgossip init` created. TOKEN is the token's name (`token-...`), the token
-    itself, @FILE to read it from a file, or - to read it from standard input. A token that has already ended
-    can be extended too.
+    AUTHORITY is the authority's folder, by default the local peer's. TOKEN is the token's name (`token-...`),
+    the token itself, @FILE to read it from a file, or - to read it from standard input. A token that has
+    already ended can be extended too.
 
-    With --data the order is sent to the local peer, which forwards it to all members. With -o it is written
-    to a file, for `ringgossip extend FILE --data DIR` on another machine. FILE may be - for a pipe.
+    The local peer forwards the order to all members. With -o it is written to a file, for `ringgossip extend
+    FILE` on another machine. FILE may be - for a pipe.
     """
     from ringgossip.identity.authority import extend_token
     from ringgossip.identity.extension import claimed_by
 
-    place, data = locate(place, data, output)
-    if token is None and expires is None and not place.is_dir():
-        order = _read_order(place)
+    place, token = authority_and_subject(first, second)
+    if place is None and expires is None and token is not None and _names_order(token):
+        order = _read_order(Path(token))
     elif token is None or expires is None:
-        raise UsageError("give the token and its new end: `ringgossip extend AUTHORITY TOKEN --expires 30d`")
+        raise UsageError("give the token and its new end: `ringgossip extend TOKEN --expires 30d`")
     else:
-        order = extend_token(place, name_of_token(token), duration(expires)).packed
+        authority, data = locate(place, data, output)
+        order = extend_token(authority, name_of_token(token), duration(expires)).packed
     if output is None and (data := data or local_data()) is None:
         raise UsageError("the order has no destination: give a peer with --data DIR, or use -o FILE")
     name, asked = claimed_by(order)
@@ -62,6 +69,14 @@ def extend_command(
     emit(result, as_json, lambda: _text(result, changed=end == asked))
 
 
+def _names_order(word: str) -> bool:
+    """Return whether an argument is the file of an order, rather than a token that lacks its --expires."""
+    from ringgossip.identity.certificate import TOKEN_NAMES
+    from ringgossip.identity.tokens import is_token
+
+    return os.path.lexists(word) or not (word.startswith(("@", TOKEN_NAMES)) or is_token(word))
+
+
 def _read_order(file: Path) -> bytes:
     from ringgossip.identity.extension import claimed_by
 
@@ -70,7 +85,7 @@ def _read_order(file: Path) -> bytes:
         order = bytes.fromhex(content.decode("ascii"))
         claimed_by(order)
     except (ValueError, PeerMisbehaved):
-        how = "`ringgossip extend AUTHORITY TOKEN --expires 30d -o FILE` writes one"
+        how = "`ringgossip extend TOKEN --expires 30d -o FILE` writes one"
         raise UsageError(f"{file} is not an order that extends a token: {how}") from None
     return order
 

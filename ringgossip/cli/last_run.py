@@ -2,12 +2,12 @@
 
 import os
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ringgossip._base.locations import LAST_COMMAND, last_flag, last_folder_flags
+from ringgossip._base.locations import LAST_COMMAND, FolderFlag, last_flag, last_folder_flags
 from ringgossip.errors import UsageError
 
 if TYPE_CHECKING:
@@ -41,18 +41,46 @@ def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], da
         words += ["--mirror" if share.mirror else "--share", f"{share.kind}={share.folder}"]
     for rule in flags.get("deliver", ()):
         words += ["--deliver", f"{rule.kind}={rule.folder}"]
+    return words + _key_words([*flags.get("share", ()), *flags.get("deliver", ())])
+
+
+def _key_words(entries: Sequence[Any]) -> list[str]:
+    """Return the `--exclude`, `--replace` and `--by-node` that set the keys of these entries or flags."""
+    globs = dict.fromkeys(glob for entry in entries for glob in getattr(entry, "exclude", ()))
+    words = [word for glob in globs for word in ("--exclude", glob)]
+    for key, flag in (("replace", "--replace"), ("by_node", "--by-node")):
+        if any(getattr(entry, key, False) for entry in entries):
+            words.append(flag)
     return words
+
+
+def _words_of(flags: Sequence[FolderFlag]) -> list[str]:
+    return [word for flag in flags for word in flag.words] + _key_words(flags)
 
 
 def dropped_flags(config: "PeerConfig") -> list[str]:
-    """Return the words of the previous run's folder flags for which `config` has no entry."""
+    """Return the words of the previous run's folder flags that have no equivalent in `config`."""
     from ringgossip.config.loading import has_folder
 
-    words: list[str] = []
+    folders: list[str] = []
+    lacking = []
     for flag in last_folder_flags(config.data):
-        if not has_folder(getattr(config, flag.key), flag.kind, flag.folder):
-            words += flag.words
-    return words
+        entries = [
+            entry for entry in getattr(config, flag.key) if has_folder([entry], flag.kind, flag.folder)
+        ]
+        if not entries:
+            folders += flag.words
+            lacking.append(flag)
+        elif flag.key == "share":
+            excluded = {glob for entry in entries for glob in entry.exclude}
+            lacking.append(
+                flag._replace(exclude=tuple(glob for glob in flag.exclude if glob not in excluded))
+            )
+        else:
+            replace = flag.replace and not any(entry.replace for entry in entries)
+            by_node = flag.by_node and not any(entry.is_by_node for entry in entries)
+            lacking.append(flag._replace(replace=replace, by_node=by_node))
+    return folders + _key_words(lacking)
 
 
 def dropped_config(words: list[str], data: Path) -> str:
@@ -66,8 +94,7 @@ def keeping_folders(words: list[str], config: "PeerConfig") -> list[str]:
     if config.share or config.declares_shares or "--deliver" in words:
         return words
     if config.deliver:
-        shares = (flag for flag in last_folder_flags(config.data) if flag.key == "share")
-        return words + [word for flag in shares for word in flag.words]
+        return words + _words_of([flag for flag in last_folder_flags(config.data) if flag.key == "share"])
     if file := dropped_config(words, config.data):
         words = [*words, "--config", file]
     return words + dropped_flags(config)
@@ -84,11 +111,19 @@ def with_last_flags(config: "PeerConfig", status: Mapping[str, Any] | None) -> "
         flags = [flag for flag in flags if (flag.kind, flag.folder) in used]
     with suppress(UsageError):  # The flags contradict what node.yaml says now; the next start reports that.
         shares = [
-            ShareFolder(kind=flag.kind, folder=flag.folder, mirror=flag.option == "--mirror")
+            ShareFolder(
+                kind=flag.kind, folder=flag.folder, mirror=flag.option == "--mirror", exclude=flag.exclude
+            )
             for flag in flags
             if flag.key == "share"
         ]
-        rules = [DeliverRule(kind=flag.kind, folder=flag.folder) for flag in flags if flag.key == "deliver"]
+        rules = [
+            DeliverRule(
+                kind=flag.kind, folder=flag.folder, replace=flag.replace, by_node=flag.by_node or None
+            )
+            for flag in flags
+            if flag.key == "deliver"
+        ]
         return with_folders(config, {"share": shares, "deliver": rules})
     return config
 

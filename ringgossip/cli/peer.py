@@ -160,7 +160,8 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
         from ringgossip.cli.other_user import check_user
 
         addresses = {key: options.pop(key) for key in last_run.ADDRESS_FLAGS}
-        entries = folder_flags(share, deliver, mirror)
+        keys = {key: options.pop(key) for key in ("exclude", "replace", "by_node")}
+        entries = folder_flags(share, deliver, mirror, **keys)
         named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
         check_user(options["data"], options["config_path"], named)
         return command(flags=entries | addresses, **options)
@@ -186,6 +187,20 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
             "--listen", metavar="HOST:PORT", help="The address to listen on. [default: 0.0.0.0:7946]"
         ),
         click.option(
+            "--by-node", is_flag=True, help="Deliver to DIR/NODE/NAME, so that equal names do not collide."
+        ),
+        click.option(
+            "--replace",
+            is_flag=True,
+            help="If a file of yours is in the way of a delivery, rename it to a backup.",
+        ),
+        click.option(
+            "--exclude",
+            multiple=True,
+            metavar="GLOB",
+            help="Do not publish these files and folders of --share and --mirror; repeatable.",
+        ),
+        click.option(
             "--deliver", **folders, help="Put the cluster's files of this kind into DIR; repeatable."
         ),
         click.option(
@@ -197,8 +212,18 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
     return function
 
 
-def folder_flags(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[str] = ()) -> dict[str, Any]:
-    """Return the entries that `--share`, `--deliver` and `--mirror` add to node.yaml, by key."""
+def folder_flags(
+    share: Iterable[str],
+    deliver: Iterable[str],
+    mirror: Iterable[str] = (),
+    exclude: Iterable[str] = (),
+    replace: bool = False,
+    by_node: bool = False,
+) -> dict[str, Any]:
+    """Return the entries that `--share`, `--deliver` and `--mirror` add to node.yaml, by key.
+
+    `exclude` applies to each shared folder, and `replace` and `by_node` to each delivered one.
+    """
     from ringgossip.config import DeliverRule, ShareFolder
 
     def entry(flag: str, rule: Callable[..., object], text: str) -> object:
@@ -214,13 +239,24 @@ def folder_flags(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[
             why = str(error).removeprefix("kind: ").removeprefix("mirror: ")
             raise UsageError(f"{flag} {text!r}: {why}") from None
 
-    return {
-        "share": (
-            *(entry("--share", ShareFolder, text) for text in share),
-            *(entry("--mirror", partial(ShareFolder, mirror=True), text) for text in mirror),
-        ),
-        "deliver": tuple(entry("--deliver", DeliverRule, text) for text in deliver),
-    }
+    globs = tuple(dict.fromkeys(exclude))
+    if not all(glob.strip() for glob in globs):
+        raise UsageError("--exclude is empty: give a name or a glob, such as wandb or '*.log'")
+    shared = partial(ShareFolder, exclude=globs)
+    delivered = partial(DeliverRule, replace=replace, by_node=by_node or None)
+    shares = (
+        *(entry("--share", shared, text) for text in share),
+        *(entry("--mirror", partial(shared, mirror=True), text) for text in mirror),
+    )
+    rules = tuple(entry("--deliver", delivered, text) for text in deliver)
+    if globs and not shares:
+        raise UsageError(
+            "--exclude applies to the folders of --share and --mirror, and there is none: add one"
+        )
+    if (replace or by_node) and not rules:
+        flag = "--replace" if replace else "--by-node"
+        raise UsageError(f"{flag} applies to the folders of --deliver, and there is none: add one")
+    return {"share": shares, "deliver": rules}
 
 
 def narrowed_flags(config: "PeerConfig", flags: Mapping[str, Any]) -> Iterator[str]:
@@ -332,7 +368,9 @@ def run(
         config = peer.config
         if dropped := shlex.join(last_run.dropped_flags(config)):
             text = f"the previous run had {dropped}, which this one lacks"
-            journal.tell(f"{text}: to keep using these folders, restart with them", "warning")
+            journal.tell(
+                f"{text}: to keep using these folders as before, restart with those flags", "warning"
+            )
         given = dict(context.params)
         if config.origin("advertise") == EARLIER_RUN:
             given["advertise"] = ",".join(map(str, config.advertise))
@@ -378,6 +416,8 @@ class _PeerRunner:
         """`opened` is called once, when the peer holds its data folder."""
         import trio
 
+        from ringgossip.service.stop_requests import StopRequests
+
         self._load = load
         self._opened = opened
         self._joining = joining
@@ -388,6 +428,8 @@ class _PeerRunner:
         self._verbose = verbose
         self._hangups: AsyncIterator[int]
         self._stop_requested = trio.Event()
+        self._stop_requests = StopRequests(self._stop_requested.set)
+        self._stop_report: dict[str, Any] | None = None
         self._events_written = trio.Event()
         self._ready = False
 
@@ -410,6 +452,8 @@ class _PeerRunner:
                         # The new token may name other seeds. A broken node.yaml must not stop the peer.
                         with contextlib.suppress(RinggossipError, OSError):
                             self._config = self._load()
+                if self._stop_report is not None:
+                    await self._stop_requests.answer(self._stop_report)
                 nursery.cancel_scope.cancel()
 
     async def _handle_signals(self, signals: "AsyncIterator[int]") -> None:
@@ -432,7 +476,10 @@ class _PeerRunner:
         from ringgossip.service.host import open_peer
 
         tune_for_peer()
-        async with open_peer(self._config, embedded=False) as peer, peer.listen(opening=True) as events:
+        async with (
+            open_peer(self._config, embedded=False, more_calls=self._stop_requests.calls) as peer,
+            peer.listen(opening=True) as events,
+        ):
             if not self._ready:
                 self._opened(peer)
             self._ready = True
@@ -448,7 +495,7 @@ class _PeerRunner:
                     # `drain_seconds` may have been raised beyond the unit's `TimeoutStopSec`.
                     extension = round((self._config.drain_seconds + _STOP_MARGIN) * 1e6)
                     self._manager.tell(f"EXTEND_TIMEOUT_USEC={extension}")
-                    await peer.hand_over(self._journal.tell)
+                    await self._hand_over(peer)
                 # Flush the pending events, but do not block on a reader that has stopped.
                 events.close()
                 with trio.move_on_after(_FLUSH_TIMEOUT):
@@ -456,6 +503,18 @@ class _PeerRunner:
                 nursery.cancel_scope.cancel()
         # After a stop request that came just now, reopen too: the peer must still drain.
         return not stops
+
+    async def _hand_over(self, peer: "Peer") -> None:
+        """Hand our data to other nodes, and note for `ringgossip stop` what stayed behind."""
+        warnings: list[str] = []
+
+        def log(text: str, level: str) -> None:
+            self._journal.tell(text, level)
+            if level != "info":
+                warnings.append(text)
+
+        left_behind = await peer.hand_over(log)
+        self._stop_report = {"node": peer.name, "left_behind": left_behind, "warnings": warnings}
 
     async def _await_stop_or_token(self, peer: "Peer") -> None:
         import trio

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, estimate_text, names_text
-from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
+from ringgossip.cli.authority import authority_and_subject, locate, name_of_token, order_option, write_output
 from ringgossip.cli.kept_games import KeptGames
 from ringgossip.cli.members import is_refused, node_named
 from ringgossip.cli.options import data_option, duration, json_option, local_client, read_input
@@ -31,7 +31,7 @@ _dry_run_option = click.option(
 
 
 @click.command("retire")
-@click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
+@click.argument("place", metavar="[DIR|FILE]", required=False, type=click.Path(path_type=Path))
 @click.option("--node", metavar="NAME", help="The node to retire.")
 @click.option(
     "--gone-for", metavar="TIME", help="Retire all nodes that have been gone this long, such as 30d."
@@ -41,7 +41,7 @@ _dry_run_option = click.option(
 @data_option
 @json_option
 def retire_command(
-    place: Path,
+    place: Path | None,
     node: str | None,
     gone_for: str | None,
     output: Path | None,
@@ -51,8 +51,8 @@ def retire_command(
 ) -> None:
     """Unlist everything that a permanently removed node published.
 
-    The retirement order is signed with the authority in DIR, or read from FILE. With --data it is sent to the
-    local peer, which forwards it to all nodes. The node's artifacts are hidden on every node. Their files
+    The retirement order is signed with the authority in DIR (by default, the local peer's), or read from
+    FILE. The local peer forwards it to all nodes. The node's artifacts are hidden on every node. Their files
     stay until `gc`, except backup copies on a disk that is short of space. To keep them available, do not
     retire the node: a dead node needs no action. If the machine comes back, enroll it again.
 
@@ -61,14 +61,15 @@ def retire_command(
     """
     from ringgossip.identity.authority import retire
 
+    is_order = place is not None and not place.is_dir()
     place, data = locate(place, data, output)
     if gone_for is not None:
         if node is not None or output is not None:
             raise UsageError("--gone-for asks the local peer for the nodes: use it without --node and -o")
         _retire_gone(place, gone_for, dry_run, data, as_json)
         return
-    if node is None and place.is_dir():
-        raise UsageError(f"name the node of {place} to retire: add --node NAME, or --gone-for TIME")
+    if node is None and not is_order:
+        raise UsageError("name the node to retire: add --node NAME, or --gone-for TIME")
     if node is None:
         order = _read_retirement(place)
         if dry_run:
@@ -118,7 +119,10 @@ def _retire_gone(authority: Path, gone_for: str, dry_run: bool, data: Path | Non
     if not seconds > 0:
         raise UsageError(f"--gone-for {gone_for!r}: write a time above zero, for example 30d")
     if not (authority / AUTHORITY_KEY).is_file():
-        raise UsageError(f"{authority} has no authority: name the folder that `start` or `init` created")
+        raise UsageError(
+            f"{authority} has no authority: run this on the machine that has it, usually the one that runs "
+            "`ringgossip start`, or name its folder"
+        )
     with local_client(data) as client:
         gone = client.gone_nodes()
         orders, skipped = orders_against(gone, seconds, authority)
@@ -266,7 +270,7 @@ def _read_retirement(file: Path) -> "NodeCertificate":
     try:
         order = NodeCertificate.parse(single_pem(content))
     except (ValueError, PeerMisbehaved):
-        how = "`ringgossip retire DIR --node NAME -o FILE` writes one"
+        how = "`ringgossip retire --node NAME -o FILE` writes one"
         raise UsageError(f"{file} is not an order that retires a node: {how}") from None
     if not order.retires:
         raise UsageError(f"{file} is a certificate of {order.name}, not a retirement order")
@@ -330,8 +334,8 @@ def _retirement_text(result: dict[str, Any], replaced: bool) -> str:
 
 
 @click.command("revoke")
-@click.argument("authority", metavar="AUTHORITY", type=click.Path(path_type=Path, file_okay=False))
-@click.argument("name", metavar="NODE|TOKEN")
+@click.argument("first", metavar="[AUTHORITY]", required=False)
+@click.argument("second", metavar="NODE|TOKEN", required=False)
 @click.option(
     "--replaced", is_flag=True, help="Revoke only NODE's older credentials, and keep its latest enrollment."
 )
@@ -346,8 +350,8 @@ def _retirement_text(result: dict[str, Any], replaced: bool) -> str:
 @data_option
 @json_option
 def revoke_command(
-    authority: Path,
-    name: str,
+    first: str | None,
+    second: str | None,
     replaced: bool,
     excepted: str | None,
     output: Path | None,
@@ -357,17 +361,22 @@ def revoke_command(
 ) -> None:
     """Revoke the credentials of a node, or of all nodes that joined with a token, and unlist their artifacts.
 
-    AUTHORITY is the folder that `ringgossip init` created. TOKEN is the token's name (`token-...`), the token
-    itself, @FILE to read it from a file, or - to read it from standard input.
+    AUTHORITY is the authority's folder, by default the local peer's. TOKEN is the token's name (`token-...`),
+    the token itself, @FILE to read it from a file, or - to read it from standard input.
 
-    With --data the order is sent to the local peer, which forwards it to all nodes; offline nodes receive it
-    when they return. With -o it is written to a file, for `ringgossip retire FILE --data DIR` on another
-    machine. No file is moved or deleted on any node. To readmit NODE, enroll it again.
+    The local peer forwards the order to all nodes; offline nodes receive it when they return. With -o it is
+    written to a file, for `ringgossip retire FILE` on another machine. No file is moved or deleted on any
+    node. To readmit NODE, enroll it again.
     """
     from ringgossip.identity.authority import retire
     from ringgossip.identity.certificate import MAX_GENERATION, TOKEN_NAMES
 
-    authority, data = locate(authority, data, output)
+    place, name = authority_and_subject(first, second)
+    if name is None:
+        raise UsageError("name the node or the token to revoke: `ringgossip members` lists the nodes")
+    if place is not None and place.is_file():
+        raise UsageError(f"{place} is a file: name the authority's folder, or leave it out")
+    authority, data = locate(place, data, output)
     name = _node_to_end(authority, name_of_token(name), data, may_be_alive=True)
     order, generation = retire(authority, name, replaced=replaced)
     games = None if excepted is None else KeptGames(authority, name, generation, excepted)

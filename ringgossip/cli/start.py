@@ -48,11 +48,18 @@ from ringgossip.identity.certificate import (
 )
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.files import sync_folder
-from ringgossip.identity.tokens import DEFAULT_RIGHTS, Token, alone, make_token, read_token, token_text
+from ringgossip.identity.tokens import (
+    DEFAULT_RIGHTS,
+    EXTENDED_VALIDITY,
+    Token,
+    alone,
+    make_token,
+    read_token,
+    token_text,
+)
 from ringgossip.kinds import normalise_kind
 from ringgossip.node.joining import NO_CREDENTIALS, Joining, draft_config
 from ringgossip.node.settings import own_addresses
-from ringgossip.node.token_keeper import VALIDITY
 
 if TYPE_CHECKING:
     from ringgossip.node.peer import Peer
@@ -215,7 +222,7 @@ class _Invitation:
             return
         is_replacement = bool(issued_tokens(self._authority))
         rights: dict[str, Any] = {"may": DEFAULT_RIGHTS, **self._rights}
-        self._token = make_token(self._authority, validity=VALIDITY, seeds=seeds, **rights)
+        self._token = make_token(self._authority, validity=EXTENDED_VALIDITY, seeds=seeds, **rights)
         write_token(self._file, self._token.text(), self._authority)
         if is_replacement:
             self._warn(

@@ -108,18 +108,26 @@ def with_folders(config: PeerConfig, flags: Mapping[str, Iterable[Any]]) -> Peer
 
 
 def _with_flags(entries: tuple[Any, ...], flags: Iterable[Any]) -> tuple[Any, ...]:
-    """Add the entries of flags. A flag has no filters, so it would undo those of an entry for its folder."""
+    """Add the entries of flags. A flag has no `match`, so it would undo those of an entry for its folder."""
     for flag in flags:
         if not has_folder(entries, flag.kind, flag.folder):
             entries += (flag,)
-        elif isinstance(flag, ShareFolder) and flag.mirror:
+        else:
             entries = tuple(
-                replace(one, mirror=True, folders=one.folders or None)
-                if not one.mirror and has_folder([one], flag.kind, flag.folder)
-                else one
-                for one in entries
+                _with_keys_of(flag, entry) if has_folder([entry], flag.kind, flag.folder) else entry
+                for entry in entries
             )
     return entries
+
+
+def _with_keys_of(flag: ShareFolder | DeliverRule, entry: Any) -> Any:
+    """Return `entry` with what `--mirror`, `--exclude`, `--replace` and `--by-node` say about its folder."""
+    if isinstance(flag, DeliverRule):
+        return replace(entry, replace=entry.replace or flag.replace, by_node=flag.by_node or entry.by_node)
+    if flag.mirror and not entry.mirror:
+        entry = replace(entry, mirror=True, folders=entry.folders or None)
+    added = tuple(glob for glob in flag.exclude if glob not in entry.exclude)
+    return replace(entry, exclude=entry.exclude + added)
 
 
 def _apply_no_proxy(settings: PeerConfig, environment: Mapping[str, str]) -> PeerConfig:

@@ -347,8 +347,8 @@ def require_authority(folder: Path) -> None:
     """Raise `CredentialsError` unless `folder` has an authority's key."""
     if not (folder / AUTHORITY_KEY).is_file():
         raise CredentialsError(
-            f"there is no authority in {folder} ({AUTHORITY_KEY} is missing): name the folder made by "
-            "`ringgossip init` or `ringgossip start`; if you moved it, run this where it is now"
+            f"there is no authority in {folder} ({AUTHORITY_KEY} is missing): run this on the machine "
+            "that has it, usually the one that runs `ringgossip start`, or name its folder"
         )
 
 

@@ -68,6 +68,8 @@ from ringgossip.identity.files import (
 DEFAULT_NAMES = "node-*"
 DEFAULT_RIGHTS: Rights = ("games", "npz")
 DEFAULT_VALIDITY = 7 * DAY  # Pass a longer validity for an autoscaler image that is used for longer.
+# Of a token that a peer extends every day. The other machines stay members for this long while it is off.
+EXTENDED_VALIDITY = 30 * DAY
 
 _PREFIX = "ringgossip1_"
 _ANY_VERSION_PREFIX = re.compile(r"ringgossip\d+_")

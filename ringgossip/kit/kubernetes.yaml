@@ -2,7 +2,7 @@
 #
 # Create a token whose first seed is pod 0 or a peer outside Kubernetes, then start the pods:
 #
-#   ringgossip token authority --names 'k8s-*' --expires 90d --seeds ringgossip-0.ringgossip:7946 -o token
+#   ringgossip token --names 'k8s-*' --expires 90d --seeds ringgossip-0.ringgossip:7946 -o token
 #   kubectl create secret generic ringgossip --from-file=token
 #   kubectl apply -f kubernetes.yaml
 #

@@ -14,7 +14,7 @@
 # Docker options on Vast (elsewhere set the same variables, and `--stop-timeout @STOP@` if you can):
 #   -p 7946:7946 -p 7946:7946/udp -e RINGGOSSIP_JOIN=TOKEN -e RINGGOSSIP_PACKAGE=WHAT_PIP_INSTALLS
 #
-# `ringgossip token AUTHORITY --ephemeral --reads models --seeds HOST:PORT` prints the TOKEN with which the machine
+# On the first machine, `ringgossip token --ephemeral --reads models` prints the TOKEN with which this machine
 # joins the cluster. With `--reads models` its owner cannot download the games of other nodes.
 # RINGGOSSIP_PACKAGE is a ringgossip wheel, source path or git URL, as accepted by `pip install`. Change it to upgrade.
 # The peer advertises the public address to which the provider maps port 7946.

@@ -225,8 +225,8 @@ def expiry(certificate: NodeCertificate, left: float, folder: Path) -> Problem |
     remedy = f"run `ringgossip enroll DIR --node {certificate.name} -o {folder}` and restart this peer"
     if certificate.grant is not None:
         remedy = (
-            f"run `ringgossip extend AUTHORITY {certificate.grant.token} --expires 30d`, or "
-            "make a new token with `ringgossip token`, and start this peer again with it"
+            f"on the authority's machine, run `ringgossip extend {certificate.grant.token} --expires 30d`, "
+            "or get a valid token from `ringgossip token`, and start this peer again with it"
         )
     text = f"the certificate of {certificate.name} {state}"
     return problem("certificate_expires" if left > 0 else "certificate_expired", text, remedy)

@@ -36,7 +36,8 @@ def token_ends(token: str, end: int, wall: float) -> Problem:
     state = f"ends at {utc_text(end)}, and its nodes will be cut off"
     if wall > end:
         state = f"ended at {utc_text(end)}, and its nodes are cut off"
-    remedy = f"run `ringgossip extend AUTHORITY {token} --expires 30d`, or see `ringgossip help recovery`"
+    extend = f"`ringgossip extend {token} --expires 30d`"
+    remedy = f"run {extend} on the authority's machine, or see `ringgossip help recovery`"
     found = problem("token_ends", f"{token} {state}", remedy, about=token)
     return found._replace(severity=WARNING) if end - wall > TOKEN_WARNING else found
 

@@ -40,26 +40,28 @@ class Stopping:
         self._monitor = monitor
         self._at_start = self._unsent_versions()
 
-    async def hand_over(self, emit: Log = _log) -> None:
+    async def hand_over(self, emit: Log = _log) -> list[str]:
         """Wait up to `drain_seconds` until a node that stays has each last copy, or drain if so configured.
 
-        Logs what stays behind, also if the wait is cancelled or the peer is closed.
+        Returns the artifacts and files that stay behind. Logs them also if the wait is cancelled or the peer
+        is closed.
         """
         config, query, result = self._engine.config, self._engine.core.query, None
         may_send = any(query.has_receiver(kind) or query.expects_receiver(kind) for kind in query.kinds)
         is_full = config.drains_on_stop
         seconds = config.drain_seconds if may_send or is_full else _LAST_SCAN
         try:
-            if not config.drain_seconds:  # Even a short drain would send beyond `budget:`.
+            if config.drain_seconds:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._announce, seconds, emit)
+                    with suppress(PeerGone):
+                        result = await self._syncing.run_drain(seconds, is_stop=True, is_brief=not is_full)
+                    nursery.cancel_scope.cancel()
+            else:  # Even a short drain would send beyond `budget:`.
                 await self._syncing.flush(_LAST_SCAN)
-                return
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._announce, seconds, emit)
-                with suppress(PeerGone):
-                    result = await self._syncing.run_drain(seconds, is_stop=True, is_brief=not is_full)
-                nursery.cancel_scope.cancel()
         finally:
-            self._report(result, emit)
+            left_behind = self._report(result, emit)
+        return left_behind
 
     async def _announce(self, seconds: float, emit: Log) -> None:
         await trio.sleep(_QUIET)
@@ -77,11 +79,14 @@ class Stopping:
         """Return the artifacts that may count as unsent only because confirmations are not persisted."""
         return {record.key.text for record in self._at_start & self._unsent_versions()}
 
-    def _report(self, result: DrainResult | None, emit: Log) -> None:
+    def _report(self, result: DrainResult | None, emit: Log) -> list[str]:
+        """Log what stays behind, and return its names."""
         config, below = self._engine.config, result.below if result else ()
         left = set(self._monitor.unsent.names())
-        left.difference_update(result.unpublished if result else ())  # The drain has logged these.
-        if result is None and (unknown := self._of_earlier_runs()):
+        unpublished = result.unpublished if result else ()
+        left.difference_update(unpublished)  # The drain has logged these.
+        unknown = self._of_earlier_runs() if result is None else set()
+        if unknown:
             left -= unknown
             what = count_text(len(unknown), "artifact")
             emit(f"leaving before other nodes have said whether they hold {what} of earlier runs", "warning")
@@ -117,3 +122,4 @@ class Stopping:
         ]:
             level = "warning" if self._monitor.lacks_possible_copies() else "info"
             emit(f"leaving with too few copies elsewhere of {names_text(few)}", level)
+        return sorted({*left, *unpublished, *unknown, *for_others, *changed})

@@ -1,7 +1,7 @@
 """Keep the join tokens in the first machine's data folder valid, whichever command or program runs its peer.
 
-These are `join.token`, which `start` writes, and each `join.NAME.token` that the user adds. The authority
-in the same folder signs their extensions. If it is elsewhere, `token_ends` warns in time.
+These are `join.token`, which `start` writes, and each `join.NAME.token` that `token` or the user adds. The
+authority in the same folder signs their extensions. If it is elsewhere, `token_ends` warns in time.
 """
 
 import time
@@ -10,17 +10,16 @@ from pathlib import Path
 
 import trio
 
-from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN
+from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN, token_copy
 from ringgossip._base.log import log
 from ringgossip.errors import RinggossipError, UsageError
 from ringgossip.identity.authority import AUTHORITY_KEY, DAY, extend_token
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.files import PRIVATE, write_atomic
-from ringgossip.identity.tokens import read_token, token_text
+from ringgossip.identity.tokens import EXTENDED_VALIDITY, read_token, token_text
 from ringgossip.node.peer import Peer
 from ringgossip.node.settings import own_addresses
 
-VALIDITY = 30 * DAY  # The other machines stay members for this long while this one is off.
 _CHECK_INTERVAL = 60.0
 _MAX_KEPT_SEEDS = 5
 
@@ -56,12 +55,19 @@ class TokenKeeper:
         remedy = "delete that file; `ringgossip start` or `ringgossip token` makes a new one"
         if token.authority.verify(self._ours) is not None:
             raise UsageError(f"{name} belongs to another cluster: {remedy}")
+        is_copy = file == token_copy(peer.data, name)  # The user hands out another file, not this one.
+        if orders.is_revoked(name) and is_copy:
+            file.unlink()
+            return
         if orders.is_revoked(name):
             raise UsageError(f"{name} was revoked: {remedy}")
-        if orders.end_of(token.grant) < time.time() + VALIDITY - DAY and (authority / AUTHORITY_KEY).exists():
-            peer.extend(extend_token(authority, name, VALIDITY).packed)
+        if (
+            orders.end_of(token.grant) < time.time() + EXTENDED_VALIDITY - DAY
+            and (authority / AUTHORITY_KEY).exists()
+        ):
+            peer.extend(extend_token(authority, name, EXTENDED_VALIDITY).packed)
         addresses = tuple(map(str, peer.config.advertise or own_addresses(peer.address)))
-        if not set(addresses) <= set(token.seeds):
+        if not is_copy and not set(addresses) <= set(token.seeds):
             # Keep the seeds that the user may have chosen, with an earlier --advertise or with `token`.
             # Seeds are not signed, so this stays the same token.
             kept = () if peer.config.advertise and file.name == JOIN_TOKEN else token.seeds[:_MAX_KEPT_SEEDS]

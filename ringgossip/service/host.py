@@ -4,7 +4,7 @@ Both `ringgossip peer` and the process of an embedded peer (`embedded/serving.py
 """
 
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -14,19 +14,24 @@ from ringgossip.config import PeerConfig
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.service.attachments import Attachments, standalone
-from ringgossip.service.calls import CALLS
+from ringgossip.service.calls import CALLS, Handler
 from ringgossip.service.control_socket import control_socket
 
 
 @asynccontextmanager
 async def open_peer(
-    config: PeerConfig | str | Path, *, embedded: bool = True, attachments: Attachments | None = None
+    config: PeerConfig | str | Path,
+    *,
+    embedded: bool = True,
+    attachments: Attachments | None = None,
+    more_calls: Mapping[str, Handler] = {},
 ) -> AsyncIterator[Peer]:
     """Run a peer for the duration of the block; on exit it leaves the cluster.
 
     `config` is a `PeerConfig` or the path of a node.yaml. `embedded` means that the peer shares its process
     with a program that may stall, so it asks other members for a longer failure detection timeout.
-    `attachments` tracks the programs that keep the peer alive; None means a standalone peer.
+    `attachments` tracks the programs that keep the peer alive; None means a standalone peer. The control
+    socket also serves `more_calls`.
 
     Raises `ConfigError`, `CredentialsError`, `StoreError` or `OperationFailed`, each with a one-line message.
     """
@@ -35,7 +40,7 @@ async def open_peer(
             peer = await stack.enter_async_context(open_runtime_peer(config, embedded=embedded))
             nursery = await stack.enter_async_context(trio.open_nursery())
             stack.callback(nursery.cancel_scope.cancel)
-            calls = {**CALLS, **(attachments or standalone()).calls}
+            calls = {**CALLS, **(attachments or standalone()).calls, **more_calls}
             await stack.enter_async_context(control_socket(peer, peer.config.data, nursery, calls))
             if peer.config.status is not None:
                 from ringgossip.service.http import serving_pages

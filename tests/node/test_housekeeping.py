@@ -119,7 +119,7 @@ async def test_token_node_membership_expires_with_the_token(
                 return [event.reason for event in heard if isinstance(event, CertificateExpires)]
 
             await until_async(told)
-            assert says(told()[0], "less than a day ... `ringgossip extend AUTHORITY")
+            assert says(told()[0], "less than a day ... `ringgossip extend token-")
             set_date_ahead(601.0)
             await until_async(lambda: "has expired" in told()[-1])
             await until_async(lambda: not alice.status()["links"])

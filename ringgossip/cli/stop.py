@@ -1,0 +1,78 @@
+"""The command `stop`: stop the local peer as SIGTERM does, wait, and report what stayed behind."""
+
+import os
+import signal
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ringgossip._base.text import names_text
+from ringgossip.api.connection import SILENCE, Broken, Connection, lock_holder
+from ringgossip.cli.options import data_folder, data_option, json_option
+from ringgossip.cli.output import emit, note
+from ringgossip.errors import OperationFailed
+
+_POLL_INTERVAL = 0.1
+
+
+@click.command("stop")
+@data_option
+@json_option
+def stop_command(data: Path | None, as_json: bool) -> int:
+    """Stop the local peer as SIGTERM does, wait until it has ended, and report what stayed behind.
+
+    The peer publishes what is finished, and waits up to drain_seconds until another node has it. The exit
+    code is 1 if something stayed behind; the peer has stopped all the same. Before you give a machine back,
+    run `ringgossip drain`, which also covers the copies that it holds for others.
+    """
+    folder = str(data_folder(data).absolute())
+    with closing(Connection(folder)) as connection:
+        connection.send({"call": "stop", "with": {}})
+        answer = _final_answer(connection, folder)
+    report = answer["result"] if "result" in answer else _stop_by_signal(folder)
+    for warning in () if as_json else report["warnings"]:
+        note(f"warning: {warning}")
+    emit(report, as_json, lambda: _text(report))
+    return 1 if report["left_behind"] else 0
+
+
+def _final_answer(connection: Connection, data: str) -> dict[str, Any]:
+    try:
+        while (message := connection.receive(SILENCE)).keys().isdisjoint(("result", "error")):
+            pass  # a keepalive
+    except Broken:
+        raise OperationFailed(
+            f"the peer on {data} ended without a report, so files may have stayed behind: see its log"
+        ) from None
+    return message
+
+
+def _stop_by_signal(data: str) -> dict[str, Any]:
+    """Stop a peer that lacks the call `stop`, such as one that has run since before an upgrade."""
+    with closing(Connection(data)) as connection:
+        connection.send({"call": "attach", "with": {"program": f"stop-{os.getpid()}"}})
+        about = connection.receive(SILENCE).get("progress", {})
+    if not about.get("standalone"):
+        # An embedded peer may be a thread of the trainer, which SIGTERM would end.
+        raise OperationFailed(f"the peer on {data} is embedded in a program: stop that program instead")
+    if not (process := lock_holder(data)):
+        raise OperationFailed(
+            f"the peer on {data} runs an older release, and its process is not visible here: send it SIGTERM"
+        )
+    with suppress(ProcessLookupError):
+        os.kill(int(process), signal.SIGTERM)
+    while lock_holder(data) == process:
+        time.sleep(_POLL_INTERVAL)
+    return {"node": about["name"], "left_behind": None, "warnings": []}
+
+
+def _text(report: dict[str, Any]) -> str:
+    node, left_behind = report["node"], report["left_behind"]
+    if left_behind is None:
+        return f"{node} has stopped. It ran an older release, so only its log says what stayed behind."
+    if left_behind:
+        return f"{node} has stopped. Stayed behind: {names_text(left_behind, 20)}."
+    return f"{node} has stopped. Nothing stayed behind."

@@ -1,0 +1,200 @@
+"""The first day needs no shell trick or YAML: `token`, `stop`, orders without a folder, and folder flags."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from waiting import TIMEOUT, until
+
+from ringgossip._base.locations import token_copy
+from ringgossip.cli import last_run, main
+from ringgossip.cli.authority import authority_and_subject
+from ringgossip.cli.peer import folder_flags
+from ringgossip.client import Client
+from ringgossip.config import PeerConfig, load_config
+from ringgossip.identity.authority import create_cluster, enroll, retire
+from ringgossip.identity.credentials import Credentials
+from ringgossip.identity.tokens import read_token
+from ringgossip.node.token_keeper import TokenKeeper
+from ringgossip.service.host import open_peer
+
+Captured = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RINGGOSSIP_LISTEN", "127.0.0.1:0")
+    monkeypatch.setenv("RINGGOSSIP_DATA", str(tmp_path / "a"))
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
+
+
+@contextmanager
+def running(*words: str, python: str = sys.executable) -> Iterator["subprocess.Popen[bytes]"]:
+    said = Path(f"{words[0]}.out")
+    with said.open("w") as out:
+        process = subprocess.Popen([python, "-m", "ringgossip", *words], stdout=out, stderr=out)
+    try:
+        until(lambda: "ready: " in said.read_text() or process.poll() is not None)
+        assert process.poll() is None, said.read_text()
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def answer(line: str, capsys: Captured, code: int = 0) -> dict:
+    capsys.readouterr()
+    assert main([*line.split(), "--json"]) == code
+    return json.loads(capsys.readouterr().out)
+
+
+# --- the local peer's authority, and `stop` -------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_orders_need_no_folder_and_stop_names_what_no_other_node_has(capsys: Captured) -> None:
+    with running("start", "--share", "games=g", "--exclude", "scratch*") as process:
+        assert main(["token"]) == 0
+        assert capsys.readouterr().out == Path("a/join.token").read_text()
+        made = answer("token --may all -o trainer.token", capsys)
+        assert token_copy(Path("a"), made["name"]).read_text() == Path("trainer.token").read_text()
+        assert not token_copy(Path("a"), answer("token --expires 1d", capsys)["name"]).exists()
+        assert answer("enroll --node gpu-1", capsys)["folder"] == str(
+            Path("a/authority/nodes/gpu-1").absolute()
+        )
+        for line in ("extend @trainer.token --expires 60d", "revoke @trainer.token", "retire --node gpu-1"):
+            assert answer(line, capsys)["handed"]
+        assert answer("rotate-keys", capsys) == {"waits_for": []}
+        for name in ("played.jsonl", "scratch.jsonl"):
+            Path("g", name).write_text('{"winner": 1}\n')
+        until(Client("a").artifacts)
+        report = answer("stop", capsys, code=1)
+        assert report["left_behind"] == [f"games/{report['node']}/played.jsonl"]
+        assert process.wait(TIMEOUT) == 0
+    assert main(["stop"]) == 1
+    assert "no peer runs" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_stop_returns_when_the_data_folder_is_free(capsys: Captured) -> None:
+    import fcntl
+
+    with running("start"):
+        assert main(["stop"]) == 0
+        with Path("a/lock").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    assert "Nothing stayed behind" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_stop_signals_a_peer_of_the_previous_release(capsys: Captured, monkeypatch) -> None:
+    if not (python := os.environ.get("RINGGOSSIP_RELEASED_0_6")):
+        pytest.skip("0.6.0 is not installed")
+    monkeypatch.delenv("PYTHONPATH")
+    with running("start", python=python) as process:
+        assert answer("stop", capsys)["left_behind"] is None
+        assert process.wait(TIMEOUT) == 0
+
+
+def first_node() -> PeerConfig:
+    create_cluster(Path("a/authority"), "ours")
+    enroll(Path("a/authority"), "first", Path("a/credentials"))
+    return load_config(None)
+
+
+@pytest.mark.trio
+async def test_stop_leaves_an_embedded_peer_to_its_program(capsys: Captured, monkeypatch) -> None:
+    import trio
+
+    from ringgossip.service.attachments import Attachments
+
+    signalled = []
+    monkeypatch.setattr(os, "kill", lambda *arguments: signalled.append(arguments))
+    programs = Attachments()
+    programs.attach("trainer")
+    async with open_peer(first_node(), attachments=programs):
+        assert await trio.to_thread.run_sync(main, ["stop"]) == 1
+    assert "embedded" in capsys.readouterr().err
+    assert not signalled and not programs.all_detached.is_set()
+
+
+@pytest.mark.trio
+async def test_copy_of_a_token_is_deleted_once_it_is_revoked() -> None:
+    config = first_node()
+    assert main(["token", "--seeds", "127.0.0.1:1", "-o", "spot.token"]) == 0
+    name = read_token(Path("spot.token").read_text()).grant.token
+    async with open_peer(config) as peer:
+        assert token_copy(config.data, name).read_text() == Path("spot.token").read_text()
+        peer.retire(retire(Path("a/authority"), name)[0])
+        TokenKeeper(peer, Credentials.load(config.credentials).certificate).check()
+    assert not token_copy(config.data, name).exists()
+
+
+@pytest.mark.parametrize(
+    "line", ["token", "token --may all", "enroll --node b", "revoke b", "retire --node b", "rotate-keys"]
+)
+def test_command_on_a_machine_without_the_authority_says_where_to_run_it(line: str, capsys: Captured) -> None:
+    Path("a").mkdir()
+    assert main(line.split()) != 0
+    assert "run this on the machine" in capsys.readouterr().err
+
+
+def test_single_argument_is_the_subject_unless_it_is_an_authority() -> None:
+    first_node()
+    Path("gpu-1").mkdir()
+    assert authority_and_subject("gpu-1", None) == (None, "gpu-1")
+    assert authority_and_subject("elsewhere", "gpu-1") == (Path("elsewhere"), "gpu-1")
+    for folder in ("a", "a/authority"):
+        assert authority_and_subject(folder, None) == (Path(folder), None)
+        assert main(["revoke", folder]) == 2
+
+
+# --- --exclude, --replace and --by-node -----------------------------------------------------------
+
+KEYS = {"exclude": ["wandb"], "replace": True, "by_node": True}
+
+
+def test_flags_set_their_keys_for_each_folder_of_the_command() -> None:
+    first_node()
+    config = load_config(None, flags=folder_flags(["npz=n"], ["models=d", "npz=e"], ["models=m"], **KEYS))
+    assert [share.exclude for share in config.share] == [("wandb",)] * 2
+    assert [(rule.replace, rule.is_by_node) for rule in config.deliver] == [(True, True)] * 2
+
+
+def test_flags_add_to_the_entry_for_their_folder_and_to_no_other() -> None:
+    first_node()
+    Path("node.yaml").write_text(
+        "share: [{kind: npz, folder: n, exclude: [old]}, {kind: npz, folder: other}]\n"
+        "deliver: [{kind: models, folder: d, once: true}, {kind: models, folder: e}]"
+    )
+    config = load_config("node.yaml", flags=folder_flags(["npz=n"], ["models=d"], **KEYS))
+    assert [share.exclude for share in config.share] == [("old", "wandb"), ()]
+    rules = [(rule.once, rule.replace, rule.is_by_node) for rule in config.deliver]
+    assert rules == [(True, True, True), (False, False, False)]
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["--deliver games=g --exclude x", "--share games=g --replace", "--by-node", "--share games=g --exclude="],
+)
+def test_flag_without_a_folder_that_it_applies_to_is_refused(line: str, capsys: Captured) -> None:
+    assert main(["start", *line.split()]) == 2
+    assert capsys.readouterr().err.startswith("error: --") and not Path("a").exists()
+
+
+def test_recorded_command_has_the_flags_and_a_run_without_them_is_warned() -> None:
+    data = first_node().data
+    flags = folder_flags(["npz=n"], ["models=d"], **KEYS)
+    last_run.record(data, last_run.command_of("start", {"config_path": None}, flags, data))
+    config = load_config(None, flags=flags)
+    recalled = last_run.with_last_flags(load_config(None), None)
+    assert (recalled.share, recalled.deliver) == (config.share, config.deliver)
+    assert last_run.dropped_flags(config) == []
+    plain = load_config(None, flags=folder_flags(["npz=n"], ["models=d"]))
+    assert last_run.dropped_flags(plain) == ["--exclude", "wandb", "--replace", "--by-node"]
