@@ -297,7 +297,8 @@ class Member(Result):
     """A snapshot of one member. `boot` rises with each restart, and `incarnation` with each refutation.
 
     In the JSON, `peer` is `id` and the fields of `facts` are at the top level. Its key `breakers` maps each
-    failing route to that member to the state of its circuit breaker.
+    failing route to that member to the state of its circuit breaker. `long_gone` says that it died or left
+    over an hour ago.
     """
 
     _fields = ("peer", "name", "state", "boot", "incarnation", "facts")
@@ -335,6 +336,7 @@ class Member(Result):
             abilities=sorted(facts.abilities),
             host=facts.host,
             breakers={},
+            long_gone=False,
         )
 
     @property

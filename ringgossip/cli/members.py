@@ -1,11 +1,13 @@
 """The `members` command."""
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
+from ringgossip._base.text import names_text, printable
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 from ringgossip.errors import UsageError
@@ -16,21 +18,34 @@ from ringgossip.protocol.membership.releases import is_too_old
 @data_option
 @json_option
 def members_command(data: Path | None, as_json: bool) -> None:
-    """List every member that the local peer knows, including itself."""
+    """List the members that the local peer knows, the living ones first.
+
+    Those that have been gone for over an hour share one line; --json lists them all.
+    """
     with local_client(data) as client:
         members = client.members()
     emit({"members": members}, as_json, lambda: _table(members))
 
 
 def _table(members: Sequence[dict[str, Any]]) -> str:
-    role = role_column(members)
-    return table(
-        ("name", "state", *role, "addresses"),
-        [
-            (name_and_host(entry), _state(entry), *map(entry.get, role), ", ".join(entry["addresses"]))
-            for entry in sorted(members, key=lambda entry: str(entry["name"]))
-        ],
-    )
+    shown = [member for member in members if not member.get("long_gone")]
+    role = role_column(shown)
+    rows = [
+        (host_and_name(member), _state(member), *map(member.get, role), ", ".join(member["addresses"]))
+        for member in sorted(shown, key=lambda member: (not is_living(member), host_and_name(member)))
+    ]
+    return "\n".join([table(("node", "state", *role, "addresses"), rows), *long_gone_line(members)])
+
+
+def is_living(member: Mapping[str, Any]) -> bool:
+    """Return whether a member is alive, or only suspected."""
+    return member["state"] in ("alive", "suspect")
+
+
+def long_gone_line(members: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the line that stands for the members that are long gone; none if there are none."""
+    names = sorted(host_and_name(member) for member in members if member.get("long_gone"))
+    return [printable(f"gone for over an hour: {names_text(names)}")] if names else []
 
 
 def role_column(members: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -38,9 +53,15 @@ def role_column(members: Sequence[Mapping[str, Any]]) -> list[str]:
     return ["role"] if any(member["role"] != "selfplay" for member in members) else []
 
 
-def name_and_host(member: Mapping[str, Any]) -> str:
-    """Return the member's name, plus its host name if it reports one because its name contains a hash."""
-    return f"{member['name']} ({member['host']})" if member.get("host") else str(member["name"])
+def host_and_name(member: Mapping[str, Any]) -> str:
+    """Return the member's name, after its host name if it reports one because its name contains a hash."""
+    return f"{member['host']} ({member['name']})" if member.get("host") else str(member["name"])
+
+
+def short_labels(members: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Return the host of each member that it identifies, by name. Containers often share a host name."""
+    uses = Counter(word for member in members for word in (member["name"], member.get("host")) if word)
+    return {member["name"]: member["host"] for member in members if uses[member.get("host")] == 1}
 
 
 def node_named(word: str, members: Sequence[Mapping[str, Any]]) -> str:

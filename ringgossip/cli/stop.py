@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from ringgossip._base.text import names_text
-from ringgossip.api.connection import SILENCE, Broken, Connection, lock_holder
+from ringgossip.api.connection import SILENCE, Broken, Connection, PeerNotRunning, lock_holder
 from ringgossip.cli.options import data_folder, data_option, json_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import OperationFailed
@@ -29,7 +29,7 @@ def stop_command(data: Path | None, as_json: bool) -> int:
     run `ringgossip drain`, which also covers the copies that it holds for others.
     """
     folder = str(data_folder(data).absolute())
-    with closing(Connection(folder)) as connection:
+    with closing(_connect(folder)) as connection:
         connection.send({"call": "stop", "with": {}})
         answer = _final_answer(connection, folder)
     report = answer["result"] if "result" in answer else _stop_by_signal(folder)
@@ -37,6 +37,15 @@ def stop_command(data: Path | None, as_json: bool) -> int:
         note(f"warning: {warning}")
     emit(report, as_json, lambda: _text(report))
     return 1 if report["left_behind"] else 0
+
+
+def _connect(data: str) -> Connection:
+    try:
+        return Connection(data)
+    except PeerNotRunning as error:
+        if lock_holder(data):
+            raise  # The error says that it is starting or stopping.
+        raise PeerNotRunning(f"nothing was stopped: {error.cause or error}") from None
 
 
 def _final_answer(connection: Connection, data: str) -> dict[str, Any]:

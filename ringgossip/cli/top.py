@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, names_text, printable, rate_text
-from ringgossip.cli.members import is_refused, name_and_host, role_column
+from ringgossip.cli.members import (
+    host_and_name,
+    is_living,
+    is_refused,
+    long_gone_line,
+    role_column,
+    short_labels,
+)
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import cut, emit, table
 from ringgossip.cli.transfers import time_left
@@ -95,9 +102,15 @@ def sections(seen: Cluster, lines: int = _ALL) -> list[str]:
     if seen["transfers"]:
         # Transfers get at most half of the remaining lines; nodes get the rest.
         room = (lines - sum(part.count("\n") + 2 for part in found)) // 2
-        found.append(_shortened(_transfers(seen["transfers"]), room, seen["more_transfers"]))
-    room = lines - sum(part.count("\n") + 2 for part in found) - 1
-    return [*found, _shortened(_nodes(seen["nodes"]), room, seen["more_nodes"])]
+        found.append(
+            _shortened(
+                _transfers(seen["transfers"], short_labels(seen["nodes"])), room, seen["more_transfers"]
+            )
+        )
+    folded = long_gone_line(seen["nodes"])
+    nodes = _nodes([node for node in seen["nodes"] if not node.get("long_gone")])
+    room = lines - sum(part.count("\n") + 2 for part in found) - 1 - len(folded)
+    return [*found, "\n".join([_shortened(nodes, room, seen["more_nodes"]), *folded])]
 
 
 def _shortened(text: str, most: int, more: int) -> str:
@@ -112,11 +125,20 @@ def _shortened(text: str, most: int, more: int) -> str:
 def _problems(seen: Cluster) -> str:
     """Return the table of problems. A peer of an older release has only the sentences in `trouble`."""
     plain = [{"severity": ERROR, "text": each["text"], "nodes": [each["node"]]} for each in seen["trouble"]]
+    hosts = short_labels(seen["nodes"])
     rows = [
-        (each.get("about") or names_text(each["nodes"], 2), each["severity"], Problem.read(each).message)
+        (
+            each.get("about") or _nodes_text(each["nodes"], hosts, 2),
+            each["severity"],
+            Problem.read(each).message,
+        )
         for each in seen.get("problems", plain)
     ]
     return table(("node", "severity", "what to do"), rows) if rows else ""
+
+
+def _nodes_text(names: Sequence[str], hosts: Mapping[str, str], limit: int) -> str:
+    return names_text([hosts.get(name, name) for name in names], limit)
 
 
 def _kinds(kinds: Sequence[Mapping[str, Any]]) -> str:
@@ -148,14 +170,14 @@ def _bucket(seen: Cluster) -> str:
     return table(("bucket", "artifacts", "to upload", "written by"), [row], right=("artifacts", "to upload"))
 
 
-def _transfers(transfers: Sequence[Mapping[str, Any]]) -> str:
+def _transfers(transfers: Sequence[Mapping[str, Any]], hosts: Mapping[str, str]) -> str:
     return table(
         ("transfer", "from", "to", "size", "%", "rate", "left"),
         [
             (
                 each["artifact"],
-                names_text(each["from"], 1) or "no source",
-                each["to"],
+                _nodes_text(each["from"], hosts, 1) or "no source",
+                hosts.get(each["to"], each["to"]),
                 bytes_text(each["total"]),
                 100 * each["done"] // each["total"] if each["total"] else 100,
                 _rate(each["bytes_per_second"]),
@@ -189,7 +211,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
         ("node", "state", *labels, "lacks", "left", "holds", *used, "in", "out", "disk", "version"),
         [
             (
-                name_and_host(node),
+                host_and_name(node),
                 "refused" if is_refused(node) else node["state"],
                 *(node[name] for name in labels),
                 _lacks(node),
@@ -207,10 +229,10 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
     )
 
 
-def _sort_key(node: Mapping[str, Any]) -> tuple[int, str]:
-    """Return the sort key of a node: dead and suspected nodes first, then those that lack data."""
-    states = {"dead": 0, "suspect": 1, "alive": 3, "left": 4}
-    return 2 if node["lacked"] else states.get(node["state"], 3), node["name"]
+def _sort_key(node: Mapping[str, Any]) -> tuple[bool, bool, bool, str]:
+    """Put living nodes first; among them the suspected ones, and then those that lack data."""
+    is_in_trouble = node["state"] in ("suspect", "dead")
+    return not is_living(node), not is_in_trouble, not node["lacked"], host_and_name(node)
 
 
 def _lacks(node: Mapping[str, Any]) -> str:

@@ -14,7 +14,7 @@ from ringgossip.collecting.faults import printable
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.identity.member import Member, MemberState
+from ringgossip.identity.member import Member
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
 from ringgossip.problems import Problem, verdict
@@ -190,7 +190,8 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     seen = core.query.overview(now)
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
     arriving.sort(key=lambda arrival: (arrival.seconds_left is None, arrival.seconds_left, arrival.artifact))
-    nodes = sorted(seen.nodes, key=lambda node: node.state is MemberState.LEFT)
+    long_gone = core.query.long_gone(now)
+    nodes = sorted(seen.nodes, key=lambda node: (not node.here, node.name in long_gone))
     problems, listed = problems_of(seen.nodes), core.query.listed_amounts(now)
     return {
         "verdict": seen.verdict,
@@ -203,7 +204,7 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
             one.to_json() | {"nodes": names} for one, names in islice(problems.items(), _MAX_PROBLEMS)
         ],
         "more_problems": max(0, len(problems) - _MAX_PROBLEMS),
-        "nodes": [_node_to_json(node) for node in nodes[:_MAX_NODES]],
+        "nodes": [_node_to_json(node) | {"long_gone": node.name in long_gone} for node in nodes[:_MAX_NODES]],
         "more_nodes": max(0, len(nodes) - _MAX_NODES),
         "transfers": [_arrival_to_json(arrival) for arrival in arriving[:_MAX_TRANSFERS]],
         "more_transfers": max(0, len(arriving) - _MAX_TRANSFERS),

@@ -1,7 +1,8 @@
-"""`top` fits the cluster into the terminal's height, worst nodes first."""
+"""`top` fits the cluster into the terminal's height, living nodes first."""
 
 from typing import Any
 
+from ringgossip.cli import members
 from ringgossip.cli.top import said, sections
 
 MB = 2**20
@@ -37,13 +38,35 @@ def seen(*nodes: dict[str, Any], transfers: int = 0) -> dict[str, Any]:
     }
 
 
-def test_dead_and_lagging_nodes_come_first() -> None:
+def test_living_nodes_come_first_led_by_those_that_lack_data() -> None:
     trouble, nodes = sections(seen(node("a"), node("c", lacked=MB), node("b", "dead"), node("d", "left")))
     assert trouble.splitlines()[1].split(maxsplit=2) == ["b", "error", "is lost: start it again"]
     rows = [line.split() for line in nodes.splitlines()]
-    assert [row[0] for row in rows] == ["node", "b", "c", "a", "d"]
-    assert rows[2][1:6] == ["alive", "1.0", "MiB", "of", "games"]
-    assert rows[3][2:] == ["nothing", "-", "3.0", "MiB", "-", "2.5", "MB/s", "50%", "0.2.0"]
+    assert [row[0] for row in rows] == ["node", "c", "a", "b", "d"]
+    assert rows[1][1:6] == ["alive", "1.0", "MiB", "of", "games"]
+    assert rows[2][2:] == ["nothing", "-", "3.0", "MiB", "-", "2.5", "MB/s", "50%", "0.2.0"]
+
+
+def test_top_and_members_lead_with_the_host_and_fold_the_long_gone() -> None:
+    more = {"addresses": [], "breakers": {}}
+    nodes = [
+        node("node-1", "dead", host="apple", **more),
+        node("node-2", host="pear", **more),
+        node("node-3", host="fig", **more),
+        node("node-4", "left", host="old", long_gone=True, **more),
+        node("older", "dead", long_gone=True, **more),
+    ]
+    for text in (sections(seen(*nodes))[-1], members._table(nodes)):
+        *rows, folded = text.splitlines()[1:]
+        assert [row.split("  ")[0] for row in rows] == ["fig (node-3)", "pear (node-2)", "apple (node-1)"]
+        assert folded.startswith("gone for over an hour: old (node-4)") and folded.endswith("older")
+
+
+def test_host_stands_for_a_node_only_if_it_identifies_it() -> None:
+    hosts = {"a": "gpu-1", "b": "pod", "c": "pod", "d": "trainer", "trainer": ""}
+    nodes = [node(name, host=host) for name, host in hosts.items()]
+    assert members.short_labels(nodes) == {"a": "gpu-1"}
+    assert sections(seen(*nodes, transfers=1))[1].splitlines()[1].split()[1] == "gpu-1"
 
 
 def test_rows_that_do_not_fit_are_counted() -> None:

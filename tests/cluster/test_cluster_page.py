@@ -1,5 +1,6 @@
 """The cluster page shows live state in a real browser."""
 
+import json
 import os
 import re
 from collections.abc import Iterator
@@ -155,6 +156,16 @@ def test_page_formats_like_the_cli_and_reconnects(browser: Browser, cluster: Clu
     odd = "a b\u202e\n\x1b\U000e0001"
     assert browser.run("return printable('a b\\u202e\\n\\x1b\\u{e0001}')") == printable(odd)
     assert browser.complaints() == []
+    others = [
+        {"name": "node-1", "host": "apple", "state": "dead"},
+        {"name": "node-2", "host": "pear", "state": "alive"},
+        {"name": "node-3", "host": "old", "state": "left", "long_gone": True},
+    ]
+    shown = browser.run(
+        f"showNodes({{...seen, nodes: {json.dumps(others)}.map(each => ({{...seen.nodes[0], ...each}}))}});"
+        "return [...document.querySelectorAll('#nodes tbody button, #gone')].map(each => each.innerText)"
+    )
+    assert shown == ["pear", "apple", "Gone for over an hour: old (node-3)"]
     alone.kill()
     says(browser, "link", "no connection")
     alone.start()

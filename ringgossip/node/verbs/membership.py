@@ -32,8 +32,10 @@ class MembershipVerbs:
             Member(each.peer, each.name, each.state.value, each.boot, each.incarnation, each.facts)
             for each in self._engine.core.query.members()
         ]
+        long_gone = self._engine.core.query.long_gone(trio.current_time())
         for member in members:
             member["breakers"] = breakers.get(member.name, {})
+            member["long_gone"] = member.name in long_gone
         return members
 
     async def cluster(self) -> dict[str, Any]:

@@ -289,6 +289,10 @@ class Membership:
         certificate = self._certificates(peer)
         return certificate is not None and self._states.ended(certificate) is not None
 
+    def gone_since(self, peer: PeerId) -> float:
+        """Return when this node learned that a member had died or left; `NEVER` for a living one."""
+        return self._member_table.fallen.get(peer[:8], NEVER)
+
     def token_nodes(self) -> "list[tuple[NodeCertificate, float]]":
         """Return each token node that has neither left nor been revoked, and when it died (or `NEVER`)."""
         return [

@@ -29,6 +29,8 @@ from ringgossip.protocol.requests.answers import Short, SyncProgress
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.views import Search, Views
 
+_LONG_GONE = 3600.0  # seconds after which lists of members fold an absent one into a line
+
 
 class MemberQueries:
     """The queries about members, which the simulator's membership-only peers answer too."""
@@ -297,6 +299,12 @@ class Queries(MemberQueries):
     def sync_progress(self, ticket: int) -> SyncProgress | None:
         """Return the progress of a sync, or None if it has ended."""
         return self._m.requests.progress(ticket, self._views.arrived)
+
+    def long_gone(self, now: float) -> set[str]:
+        """Return the members that died or left over an hour ago. Refused ones wait for their upgrade."""
+        gone_since = self._m.membership.gone_since
+        names = {member.name for member in self.members() if gone_since(member.peer) + _LONG_GONE < now}
+        return names - {member.name for member in self.refused()}
 
     def overview(self, now: float) -> Overview:
         """Return the state of the cluster, from the latest status reports."""
