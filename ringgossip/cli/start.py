@@ -59,7 +59,7 @@ from ringgossip.identity.tokens import (
 )
 from ringgossip.kinds import normalise_kind
 from ringgossip.node.joining import NO_CREDENTIALS, Joining, draft_config
-from ringgossip.node.settings import own_addresses
+from ringgossip.node.own_address import own_addresses
 
 if TYPE_CHECKING:
     from ringgossip.node.peer import Peer
@@ -257,9 +257,10 @@ class _Invitation:
         for right, kinds in refused.items():
             needed = rights_text(tuple(dict.fromkeys((*(rights[right] or ()), *kinds))))
             theirs, ours = ("publish", "delivers") if right == "may" else ("read", "shares")
+            swapped = "if this machine writes them, use --mirror or --share instead; " * (right == "may")
             self._journal.tell(
-                f"joining machines may not {theirs} the {', '.join(kinds)} that this one {ours}: to allow "
-                f"it, delete {self._file}, and start again with --{right} {needed}",
+                f"joining machines may not {theirs} the {', '.join(kinds)} that this one {ours}: {swapped}"
+                f"to allow it, give them the token that `ringgossip token --{right} {needed}` makes",
                 "warning",
             )
         with suppress(ValueError):  # a host name

@@ -33,9 +33,9 @@ from ringgossip.node.extracting import Extractor
 from ringgossip.node.faults import first_of
 from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
+from ringgossip.node.own_address import own_addresses
 from ringgossip.node.peer import Peer
 from ringgossip.node.publisher import Publisher
-from ringgossip.node.settings import own_addresses
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.termination import watch_termination
 from ringgossip.node.token_keeper import TokenKeeper

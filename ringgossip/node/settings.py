@@ -1,6 +1,5 @@
 """Build this node's metadata from its configuration, and apply a reloaded configuration."""
 
-import ipaddress
 import socket
 from dataclasses import replace
 
@@ -14,15 +13,20 @@ _MAX_HOST_LENGTH = 64  # Linux's limit; node metadata has a size limit too
 
 
 def facts_of(
-    config: PeerConfig, bound: Address, embedded: bool, joined: bool = False, https: int | None = None
+    config: PeerConfig,
+    own: tuple[Address, ...],
+    embedded: bool,
+    joined: bool = False,
+    https: int | None = None,
 ) -> MemberFacts:
     """Return the node metadata that we advertise.
 
+    `own` are the addresses of this machine, which count unless `advertise` is set.
     Only an `embedded` peer asks for a longer failure detection timeout, since its program may stall it.
     `joined` marks a token node, and `https` is our HTTPS port number.
     """
     return MemberFacts(
-        addresses=config.advertise or own_addresses(bound),
+        addresses=config.advertise or own,
         role=config.role,
         ephemeral=config.ephemeral,
         provider=config.provider,
@@ -40,27 +44,6 @@ def _host_name() -> str:
     """Return the host name, which users recognise more easily than the hash in a token node's name."""
     name = socket.gethostname()
     return name if len(name) <= _MAX_HOST_LENGTH and name.isprintable() else ""
-
-
-def own_addresses(bound: Address) -> tuple[Address, ...]:
-    """Return the addresses to advertise for a socket: for a wildcard, those of our default routes."""
-    try:
-        if not ipaddress.ip_address(bound.host).is_unspecified:
-            return (bound,)
-    except ValueError:
-        return (bound,)
-    found = []
-    for family, outside in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
-        if family == socket.AF_INET6 and ":" not in bound.host:
-            continue
-        try:
-            with socket.socket(family, socket.SOCK_DGRAM) as sock:
-                # Connecting a UDP socket sends nothing; it only selects the source address.
-                sock.connect((outside, 9))
-                found.append(Address(sock.getsockname()[0], bound.port))
-        except OSError:
-            continue
-    return tuple(found) or (Address("127.0.0.1", bound.port),)
 
 
 # --- reloading ------------------------------------------------------------------------------------

@@ -17,8 +17,8 @@ from ringgossip.identity.authority import AUTHORITY_KEY, DAY, extend_token
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.files import PRIVATE, write_atomic
 from ringgossip.identity.tokens import EXTENDED_VALIDITY, read_token, token_text
+from ringgossip.node.own_address import own_addresses, routed_addresses
 from ringgossip.node.peer import Peer
-from ringgossip.node.settings import own_addresses
 
 _CHECK_INTERVAL = 60.0
 _MAX_KEPT_SEEDS = 5
@@ -66,6 +66,9 @@ class TokenKeeper:
             and (authority / AUTHORITY_KEY).exists()
         ):
             peer.extend(extend_token(authority, name, EXTENDED_VALIDITY).packed)
+        is_offline = not (peer.config.advertise or routed_addresses(peer.address))
+        if is_offline and any(seed.endswith(f":{peer.address.port}") for seed in token.seeds):
+            return  # The network is not up yet, and the loopback address would help no other machine.
         addresses = tuple(map(str, peer.config.advertise or own_addresses(peer.address)))
         if not is_copy and not set(addresses) <= set(token.seeds):
             # Keep the seeds that the user may have chosen, with an earlier --advertise or with `token`.

@@ -188,3 +188,14 @@ def test_any_member_sees_other_nodes_transfers() -> None:
     assert world.run_until(lambda: poll(world, 2).mood == "good", 60.0) is not None
     world.crash(0)
     assert world.run_until(lambda: "giver is lost" in poll(world, 2).verdict, 60.0) is not None
+
+
+def test_member_is_long_gone_an_hour_after_it_left() -> None:
+    world = World(3, seed=1, seeds=(0,))
+    world.start()
+    world.run(10)
+    world.leave(2)
+    world.run(10)
+    query = world.nodes[0].core.query
+    assert query.long_gone(3000.0) == set()
+    assert query.long_gone(4000.0) == {world.nodes[2].name}

@@ -1,5 +1,6 @@
 """Seeds and remembered members: a cluster outlives the addresses in its configuration."""
 
+from dataclasses import replace
 from random import Random
 
 from ringgossip.events import GossipKeysRefused
@@ -44,6 +45,19 @@ def test_killed_peers_meet_again_without_their_seed() -> None:
     world.move(3)  # No other node knows this address.
     world.run(20)
     assert alive(world, 1) == alive(world, 3) == 2
+
+
+def test_member_that_starts_before_its_network_keeps_its_remembered_address() -> None:
+    world = formed(2)
+    node, real = world.nodes[1], world.facts_of(1).addresses
+    offline = replace(world.facts_of(1), addresses=(Address("127.0.0.1", 7946),))
+    node.give(0, 0, node.core.change_facts, offline)
+    world.run(10)
+    later(world, 0, 1)  # The list is stored at least once a day.
+    world.run(2)
+    assert world.nodes[0].core.query.member(node.certificate.peer_id).facts.addresses == offline.addresses
+    rows = [key for key, flag in world.nodes[0].disk.flags if flag == "member"]
+    assert [str(real[0]) in key.name for key in rows] == [True]
 
 
 def test_list_is_bounded_and_prefers_live_members(monkeypatch) -> None:

@@ -46,6 +46,17 @@ class _Entry:
     failed: bool = False  # a whole try has failed
 
 
+def _worth_remembering(advertised: tuple[Address, ...], before: _Entry | None) -> tuple[Address, ...]:
+    """A member that starts before its network advertises only loopback: keep its real addresses too."""
+    if before is not None and all(map(_is_loopback, advertised)):
+        advertised = (*(address for address in before.addresses if not _is_loopback(address)), *advertised)
+    return advertised[:MAX_ADDRESSES]
+
+
+def _is_loopback(address: Address) -> bool:
+    return address.host.startswith("127.") or address.host == "::1"
+
+
 class RememberedMembers:
     """The state machine that maintains the list, and dials the members on it."""
 
@@ -130,8 +141,9 @@ class RememberedMembers:
             assert member is not None
             facts = member.facts
             ephemeral = facts.ephemeral or JOINED in facts.abilities
+            addresses = _worth_remembering(facts.addresses, self._entries.get(peer))
             # SWIM retries a member that is lost during this run, so this list need not.
-            self._entries[peer] = _Entry(facts.addresses[:MAX_ADDRESSES], ephemeral, today, _TRIES_IN_COMPANY)
+            self._entries[peer] = _Entry(addresses, ephemeral, today, _TRIES_IN_COMPANY)
 
         def is_gone(entry: _Entry) -> bool:
             # Only a node with company can tell: one that was switched off for a month needs its old list.

@@ -1,0 +1,74 @@
+"""A peer without `advertise:` follows its machine's routes, also if it starts before the network."""
+
+from pathlib import Path
+
+import pytest
+from peer_configs import config as config
+from waiting import until_async
+
+from ringgossip.identity import Address
+from ringgossip.identity.authority import create_cluster, enroll
+from ringgossip.identity.tokens import make_token
+from ringgossip.net.ports import Ports, open_ports
+from ringgossip.node import own_address
+from ringgossip.node.opening import open_runtime_peer
+
+DEFAULT = own_address._OUTSIDE[0]
+ANY = Address("0.0.0.0", 7946)
+
+
+@pytest.fixture
+def routes(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """The source address for each target that has a route."""
+    table: dict[str, str] = {}
+    monkeypatch.setattr(own_address, "_source_towards", table.get)
+    monkeypatch.setattr(own_address, "_INTERVAL", 0.01)
+    return table
+
+
+def wildcard_ports() -> Ports:
+    """Return ports that count as bound to all interfaces, and are on loopback."""
+    ports = open_ports(Address("127.0.0.1", 0))
+    return Ports(ports.tcp, ports.udp, Address("0.0.0.0", ports.address.port))
+
+
+@pytest.mark.parametrize(
+    ("known", "host"),
+    [
+        ({DEFAULT: "10.0.0.5", "10.1.0.1": "10.1.0.5"}, "10.0.0.5"),
+        ({"127.0.0.1": "127.0.0.1", "10.1.0.1": "10.1.0.5"}, "10.1.0.5"),
+        ({}, "127.0.0.1"),
+    ],
+)
+def test_default_route_goes_before_the_route_to_a_seed(routes, known, host) -> None:
+    routes.update(known)
+    seeds = [Address(seed, 1) for seed in ("127.0.0.1", "10.1.0.1", "name.test")]
+    assert own_address.own_addresses(ANY, seeds) == (Address(host, 7946),)
+
+
+@pytest.mark.trio
+async def test_peer_advertises_the_address_that_comes_up_later(config, routes) -> None:
+    async with open_runtime_peer(config("alice"), ports=wildcard_ports()) as peer:
+
+        def advertised() -> str:
+            return peer.members()[0].facts.addresses[0].host
+
+        assert advertised() == "127.0.0.1"
+        routes[DEFAULT] = "10.0.0.5"
+        await until_async(lambda: advertised() == "10.0.0.5")
+        routes.clear()
+        peer.reload(peer.config)
+        assert advertised() == "10.0.0.5"
+
+
+@pytest.mark.trio
+async def test_join_token_gets_no_loopback_seed_while_the_network_is_down(config, routes, tmp_path) -> None:
+    data, ports = tmp_path / "first", wildcard_ports()
+    create_cluster(data / "authority", "ringrift")
+    credentials = enroll(data / "authority", "first", data / "credentials")
+    token = make_token(data / "authority", seeds=(f"10.0.0.5:{ports.address.port}",)).text()
+    Path(data, "join.token").write_text(token)
+    async with open_runtime_peer(
+        config("alice", node="first", data=data, credentials=credentials), ports=ports
+    ):
+        assert Path(data, "join.token").read_text() == token
