@@ -10,7 +10,6 @@ happens to that file affects a node that has joined.
 import contextlib
 import fcntl
 import os
-import shutil
 import sqlite3
 import time
 from collections.abc import Callable
@@ -234,13 +233,15 @@ def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
 
 def _leave_cluster(data: Path, cluster: str) -> None:
     """Move the former cluster's state into a folder of its own. An interrupted call can be repeated."""
+    from ringgossip.storage.files.folders import copy_with_times
+
     former = data / f"former.{cluster}.{int(time.time())}"
     try:
         with (data / "lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             former.mkdir(mode=0o700)
             if (data / "delivered").exists():  # New ledgers take over the deliveries from there.
-                shutil.copytree(data / "delivered", data / "delivered.before", dirs_exist_ok=True)
+                copy_with_times(data / "delivered", data / "delivered.before")
             for path in [path for pattern in _OF_THE_CLUSTER.split() for path in data.glob(pattern)]:
                 path.rename(former / path.name)
             (data / "index.db").touch(0o600)  # A missing index would be reported as lost.

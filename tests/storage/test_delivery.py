@@ -1063,3 +1063,42 @@ def test_identical_sidecar_of_the_user_stays_theirs(site: Site) -> None:
     site.deliver(b"one")
     (site.folder / "m.pth.sha").write_bytes(b"1")
     assert not site.deliver(b"one", {".sha": b"1"}) and not site.files.owns("m.pth.sha")
+
+
+# --- folders of a container's image ---------------------------------------------------------------
+
+
+def bake_into_image(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Refuse to rename the folders that are at and below `top` now, as overlayfs does."""
+    baked = {folder for folder in (top, *top.rglob("*")) if folder.is_dir()}
+    rename, rmdir, exchange = Path.rename, Path.rmdir, swapping.exchange
+
+    def refusing_rename(path: Path, target: Path) -> Path:
+        if path in baked:
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        return rename(path, target)
+
+    monkeypatch.setattr(Path, "rename", refusing_rename)
+    monkeypatch.setattr(Path, "rmdir", lambda path: (rmdir(path), baked.discard(path)))
+    monkeypatch.setattr(swapping, "exchange", lambda one, other: one not in baked and exchange(one, other))
+
+
+def test_users_folder_from_an_image_moves_to_a_backup(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    (site.folder / "step/deep").mkdir(parents=True)
+    (site.folder / "step/deep/w").write_bytes(b"old")
+    bake_into_image(site.folder / "step", monkeypatch)
+    assert site.deliver({"w": b"new"}, path="step", replace=True)
+    [backup] = site.folder.glob(f"{swapping.BACKUP}*")
+    assert site.tree() == {"step/w": b"new", f"{backup.name}/deep/w": b"old"}
+
+
+def test_delivered_folder_from_an_image_is_replaced_at_the_retry(site: Site, monkeypatch) -> None:
+    site.deliver({"deep/w": b"old"}, path="step")
+    (site.folder / "step/eval.json").write_bytes(b"mine")
+    bake_into_image(site.folder / "step", monkeypatch)
+    order = site.order({"w": b"new"}, path="step")
+    with pytest.raises((Blocked, Unsettled, StoreError, OSError)):
+        site.fulfil(order)
+    assert site.tree() == {"step/deep/w": b"old", "step/eval.json": b"mine"}
+    assert site.fulfil(order)
+    assert site.tree() == {"step/w": b"new", "step/eval.json": b"mine"}

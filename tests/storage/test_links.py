@@ -13,6 +13,7 @@ import pytest
 from four_versions import DATA, download, follow, replica, version
 from stores import MIB, read_all
 
+from ringgossip.storage.files.folders import copy_with_times
 from ringgossip.storage.holdings import links
 from ringgossip.storage.incoming import in_place, receiving, spares
 from ringgossip.storage.store import Store
@@ -225,3 +226,23 @@ def test_without_hard_links_the_link_leads_to_the_replica(store: Store, monkeypa
     link = store.link_target(version(1))
     follow(store, 2)
     assert link.resolve() == replica(store.data) and caplog.text.count("no link can be made") == 1
+
+
+def test_setgid_bit_is_inherited_and_never_passed(store: Store, tmp_path: Path, monkeypatch) -> None:
+    """systemd's `RestrictSUIDSGID` refuses every call whose mode has that bit."""
+
+    def restricted(call):
+        def checked(path, mode=0o777, **more):
+            if mode & 0o6000:
+                raise PermissionError(errno.EPERM, "Operation not permitted")
+            return call(path, mode, **more)
+
+        return checked
+
+    (store.data / "replicas").chmod(0o2775)
+    for name in ("mkdir", "chmod"):
+        monkeypatch.setattr(os, name, restricted(getattr(os, name)))
+    assert store.link_target(version(1)).is_relative_to(store.data / "linked")
+    copy_with_times(store.data / "replicas", tmp_path / "copy")
+    copied = tmp_path / "copy" / replica(store.data).relative_to(store.data / "replicas")
+    assert copied.stat().st_mtime_ns == replica(store.data).stat().st_mtime_ns

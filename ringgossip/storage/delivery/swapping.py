@@ -1,6 +1,7 @@
 """Renames that lose no file, even if another program writes to the same path. Everything here blocks."""
 
 import contextlib
+import errno
 import os
 import time
 from collections.abc import Iterable
@@ -43,7 +44,15 @@ def swap_in(
 def displace(target: Path, expected: Signature | None, aside: Path, files: Files | None) -> bool:
     """Move `target` aside for deletion; if it is not as expected, put it back and return False."""
     remove_all(aside)
-    target.rename(aside)
+    try:
+        target.rename(aside)
+    except OSError as error:
+        if error.errno == errno.EXDEV and target.parent.stat().st_dev == aside.parent.stat().st_dev:
+            # Rebuild the folder of an image, so that the retry can rename it. A crash leaves a backup.
+            rebuilt = _backup_path(target)
+            _move(target, rebuilt)
+            rename_if_free(rebuilt, target)
+        raise
     if _is_same(aside, expected, files):
         return True
     if not rename_if_free(aside, target):
@@ -63,6 +72,25 @@ def move_into(target: Path, old: Path, name: str) -> Path:
 
 def is_folder(path: Path) -> bool:
     return path.is_dir() and not path.is_symlink()
+
+
+def _move(path: Path, free: Path) -> None:
+    """Rename `path` to a free name on the same file system.
+
+    overlayfs refuses to rename a folder that comes from a container's image, but renames its files. So such a
+    folder moves entry by entry. A file that a program adds meanwhile makes this fail, and is not lost.
+    """
+    try:
+        path.rename(free)
+    except OSError as error:
+        if error.errno != errno.EXDEV or not is_folder(path):
+            raise
+        before = path.stat()
+        free.mkdir(mode=before.st_mode & 0o777 | 0o700)
+        for entry in list(path.iterdir()):
+            _move(entry, free / entry.name)
+        os.utime(free, ns=(before.st_atime_ns, before.st_mtime_ns))
+        path.rmdir()
 
 
 def _is_same(path: Path, expected: Signature | None, files: Files | None = None) -> bool:
@@ -106,7 +134,7 @@ def back_up(
     except OSError:
         keep_name = False
     if not keep_name:
-        path.rename(backup)
+        _move(path, backup)
     for suffix in journals:
         with contextlib.suppress(FileNotFoundError):
             Path(f"{path}{suffix}").rename(f"{backup}{suffix}")

@@ -590,6 +590,24 @@ def set_mtimes(top: Path, listing: Listing, modified_ns: int) -> None:
         set_mtime(top, modified_ns)
 
 
+def copy_with_times(source: Path, target: Path) -> None:
+    """Copy a folder with its times and symlinks, into an existing one if there is one.
+
+    `shutil.copytree` would also copy the setgid bit of folders, which systemd's `RestrictSUIDSGID` refuses.
+    """
+    found = source.stat()
+    target.mkdir(mode=found.st_mode & 0o777 | 0o700, exist_ok=True)
+    for entry in source.iterdir():
+        if entry.is_symlink():
+            (target / entry.name).unlink(missing_ok=True)
+            (target / entry.name).symlink_to(entry.readlink())
+        elif entry.is_dir():
+            copy_with_times(entry, target / entry.name)
+        else:
+            shutil.copy2(entry, target / entry.name)
+    os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
+
+
 def rename_folder(source: Path, target: Path) -> None:
     """Rename a complete, synced folder, copying it if the target is on another file system."""
     try:
@@ -600,7 +618,7 @@ def rename_folder(source: Path, target: Path) -> None:
         # The temporary name is deterministic, so a retry after a crash removes the leftover.
         copy = target.with_name(f".{source.name}")
         remove_all(copy)
-        shutil.copytree(source, copy, symlinks=True)
+        copy_with_times(source, copy)
         if not sync_file_system(copy):
             os.sync()
         copy.rename(target)

@@ -119,7 +119,8 @@ def refuses_lease(fd: int, kind: int) -> bool:
 def write_lease(fd: int, seconds: float, close_ours: Callable[[], None]) -> Iterator[bool | None]:
     """Wait up to `seconds` to be the file's only user; yield whether we are, or None if that is unknown.
 
-    Until the block ends, a process that opens the file waits, for at most /proc/sys/fs/lease-break-time.
+    Until the block ends, a process that opens the file waits, for at most /proc/sys/fs/lease-break-time. One
+    that opens it with `O_NONBLOCK`, as GNU tar does, fails with `EWOULDBLOCK` instead, and has to try again.
     """
     deadline, is_alone = time.monotonic() + seconds, None
     try:

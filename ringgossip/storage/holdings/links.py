@@ -15,7 +15,6 @@ a name whose file is needed within `_GRACE_SECONDS` becomes a hard link of the c
 
 import contextlib
 import os
-import stat
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -122,7 +121,8 @@ class Links:
         before = current.parent / current.readlink() if current.is_symlink() else None
         if not replica.exists() or (before is not None and before != replica and _is_same(before, replica)):
             return
-        self._top.mkdir(mode=stat.S_IMODE((self._layout.data / "replicas").stat().st_mode), exist_ok=True)
+        # A folder inherits the setgid bit by itself, and systemd's `RestrictSUIDSGID` refuses to pass it.
+        self._top.mkdir(mode=(self._layout.data / "replicas").stat().st_mode & 0o777, exist_ok=True)
         current.parent.mkdir(exist_ok=True)
         try:
             name = self._new_name(key, replica).relative_to(current.parent)
