@@ -9,6 +9,9 @@
 # Add your program as a second container, with the same mount at /work. It finds models in /work/checkpoints,
 # and writes games to /work/games. Then move the peer to `initContainers:`, with `restartPolicy: Always`
 # (Kubernetes 1.29 or later), so that it stops after your program and still sends the last games.
+# Both share one grace period, and the peer is signalled only after your program has ended. So add the time that
+# your program needs to `terminationGracePeriodSeconds`, and make sure that it ends at SIGTERM: if it uses up
+# the whole period, the peer is killed without a drain.
 #
 # These pods hold copies for each other, so they read everything. Add `--reads models` for pods that only play.
 #
@@ -85,13 +88,18 @@ spec:
             - {name: peer, containerPort: 7946, protocol: TCP}
             - {name: peer-udp, containerPort: 7946, protocol: UDP}
             - {name: status, containerPort: 8790, protocol: TCP}
+          # After a crash the peer first scans its data folder. As a sidecar, it starts before your program.
+          startupProbe:
+            httpGet: {path: /status, port: status}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 300
           # Ready while the peer can do its work; restarted only if it stops responding.
           readinessProbe:
             httpGet: {path: /health, port: status}
             periodSeconds: 10
           livenessProbe:
             httpGet: {path: /status, port: status}
-            initialDelaySeconds: 60
             periodSeconds: 30
             timeoutSeconds: 10
             failureThreshold: 5

@@ -11,7 +11,11 @@
 # Make one of these the container's start command (on Vast: the launch mode "Entrypoint"). `docker stop`
 # signals only that process, so a peer that an on-start script leaves in the background cannot drain.
 #
-# Docker options on Vast (elsewhere set the same variables, and `--stop-timeout @STOP@` if you can):
+# After that signal the drain needs up to @STOP@ s. Docker waits 10 s unless you give `--stop-timeout @STOP@`, and Vast
+# promises no time at all. Games are sent as they are played, so a machine that is killed loses only the latest.
+# To lose none, stop your program and run `ringgossip drain` before you stop or destroy the instance.
+#
+# Docker options on Vast (elsewhere set the same variables):
 #   -p 7946:7946 -p 7946:7946/udp -e RINGGOSSIP_JOIN=TOKEN -e RINGGOSSIP_PACKAGE=WHAT_PIP_INSTALLS
 #
 # On the first machine, `ringgossip token --ephemeral --reads models` prints the TOKEN with which this machine
@@ -293,7 +297,8 @@ run_beside() {
     trap 'stop=TERM' TERM
     trap 'stop=INT' INT
     start_witness
-    (trap - INT QUIT; ONSTART_JOB="$job_id" exec "$@") <&0 & # With a plain `&`, it would ignore these signals.
+    # Without SPT_NOENV, a worker that sets its title with setproctitle, as in vLLM, overwrites our mark in /proc.
+    (trap - INT QUIT; ONSTART_JOB="$job_id" SPT_NOENV=1 exec "$@") <&0 & # With a plain `&`, it would ignore these signals.
     job=$!
     trap 'stop=1; kill -TERM "$job" 2> /dev/null; ringgossip drain > /dev/null 2>&1 &' TERM
     trap 'stop=1; interrupt_job; ringgossip drain > /dev/null 2>&1 &' INT

@@ -126,6 +126,8 @@ def test_containers_have_the_time_to_drain(capsys: Captured, tmp_path: Path) -> 
     assert pod["spec"]["terminationGracePeriodSeconds"] > 100
     [container] = pod["spec"]["containers"]
     assert container["image"] == "registry/ringgossip:1"
+    startup = container["startupProbe"]
+    assert startup["periodSeconds"] * startup["failureThreshold"] >= 600  # as `TimeoutStartSec` of the unit
     mounted = {mount["name"] for mount in container["volumeMounts"]}
     volumes = [
         *pod["spec"]["volumes"],
@@ -441,6 +443,10 @@ def test_start_script_stops_the_workers_of_a_wrapper_before_it_drains(
     worker = "trap ': > game; exit' TERM; kill $PPID; for _ in {1..600}; do sleep 0.1; done"
     run_job(tmp_path, capsys, f"({worker}) & wait", drain="cp game sent")
     assert (tmp_path / "sent").exists()
+
+
+def test_start_script_asks_setproctitle_to_spare_its_mark(tmp_path: Path, capsys: Captured) -> None:
+    assert run_job(tmp_path, capsys, '[ -n "$SPT_NOENV" ] && [ -n "$ONSTART_JOB" ]') == 0
 
 
 def test_peer_outlasts_the_workers_that_a_launcher_leaves_behind(tmp_path: Path, capsys: Captured) -> None:
