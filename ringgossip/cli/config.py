@@ -4,7 +4,7 @@ The file may also be a `distributed_hosts.yaml`, read from the point of view of 
 prints the equivalent node.yaml.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,9 +19,11 @@ from ringgossip.cli.output import emit, note, table
 from ringgossip.config import Knob, PeerConfig, knobs, load_config
 from ringgossip.config.environment import existing_config
 from ringgossip.config.proxy import Proxy
-from ringgossip.errors import CredentialsError, OperationFailed
+from ringgossip.errors import ConfigError, CredentialsError, OperationFailed
 from ringgossip.filters import Filter
 from ringgossip.identity import Address
+
+_FROM_JOINING = ("cluster", "node", "credentials")  # what `start` and `join` add to a node.yaml
 
 _origin_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.option(
     "--origin",
@@ -69,8 +71,10 @@ def check(config_path: Path | None, as_json: bool, **beside: str | None) -> None
     they may be on another machine.
     """
     path = existing_config(config_path)
-    config = _load(path, beside)
-    problem = _credentials_problem(config)
+    draft = draft_of_new_node(path, beside)
+    config = draft or _load(path, beside)
+    problem = _credentials_problem(config) if draft is None else None
+    subject = "`ringgossip start` or `join`" if draft else f"node {config.node} of cluster {config.cluster}"
     absent = dict.fromkeys(share.folder for share in config.share if not share.folder.is_dir())
     notices = [*config.notices, *(f"share: there is no folder {folder} on this machine" for folder in absent)]
     notices += _bucket_notices(config)
@@ -82,12 +86,12 @@ def check(config_path: Path | None, as_json: bool, **beside: str | None) -> None
         {
             "valid": True,
             "file": None if path is None else str(path),
-            "node": config.node,
+            "node": "" if draft else config.node,
             "notices": notices,
-            "credentials": problem or "good",
+            "credentials": "none yet" if draft else problem or "good",
         },
         as_json,
-        lambda: f"{path or 'the environment'}: good, for node {config.node} of cluster {config.cluster}",
+        lambda: f"{path or 'the environment'}: good, for {subject}",
     )
 
 
@@ -174,7 +178,27 @@ def _credentials_problem(config: PeerConfig) -> str | None:
     return None
 
 
-def _load(path: Path | None, beside: dict[str, str | None]) -> PeerConfig:
+def draft_of_new_node(path: Path | None, beside: Mapping[str, str | None]) -> PeerConfig | None:
+    """Return the file as `start` and `join` read it, if it names no node and this machine has none yet."""
+    from ringgossip.config.hosts_file import is_hosts_file
+    from ringgossip.config.yaml_nodes import read_document
+    from ringgossip.node.joining import draft_config
+
+    if path is None:
+        return None
+    keys = read_document(path).value or {}
+    if not isinstance(keys, dict) or is_hosts_file(keys):
+        return None
+    if {"node", "credentials"} & {*keys, *(key for key in beside if beside[key])}:
+        return None
+    try:
+        _load(path, beside)
+    except ConfigError:
+        return draft_config(load_config, path, beside.get("data"), cluster="unknown", node="unnamed")
+    return None
+
+
+def _load(path: Path | None, beside: Mapping[str, str | None]) -> PeerConfig:
     from ringgossip.node.joining import Joining
 
     return Joining("", path, starts=False, **beside).load(load_config)
@@ -182,9 +206,13 @@ def _load(path: Path | None, beside: dict[str, str | None]) -> PeerConfig:
 
 def _show(path: Path | None, with_origin: bool, as_json: bool, beside: dict[str, str | None]) -> None:
     path = existing_config(path)
-    config = _load(path, beside)
+    draft = draft_of_new_node(path, beside)
+    config = draft or _load(path, beside)
     config = with_last_flags(config, _status_of(config.data))
-    entries = [(knob, _value(config, knob.key)) for knob in knobs()]
+    unset = {
+        key for key in _FROM_JOINING if draft and not config.origin(key).startswith(str(path and path.name))
+    }
+    entries = [(knob, None if knob.key in unset else _value(config, knob.key)) for knob in knobs()]
     shown: dict[str, Any] = {
         "file": None if path is None else str(path),
         "config": {knob.key: plain(value) for knob, value in entries},

@@ -18,6 +18,7 @@ import click
 import trio
 
 from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
+from ringgossip.cli.config import draft_of_new_node
 from ringgossip.cli.data_disk import LAYERS, check_data_disk, file_system_of
 from ringgossip.cli.last_run import with_last_flags
 from ringgossip.cli.options import beside_options, config_option, data_folder, json_option
@@ -620,6 +621,9 @@ def _configuration(
     from ringgossip.node.joining import Joining
 
     try:
+        if draft_of_new_node(existing_config(path), beside):
+            text = "valid, but this machine is in no cluster yet"
+            return None, [wrong("configuration", text, "run `ringgossip start` or `ringgossip join`")]
         return Joining("", path, starts=False, **beside).load(load_config), []
     except ConfigError as error:
         if existing_config(path) is None and not (beside["credentials"] or _variable("CREDENTIALS")):

@@ -22,7 +22,7 @@ from ringgossip.cli import last_run
 from ringgossip.cli.log_writer import LogWriter
 from ringgossip.cli.options import KINDS_HELP, beside_options, config_option, read_input
 from ringgossip.cli.output import note, print_json, say
-from ringgossip.errors import RinggossipError, UsageError, only_error
+from ringgossip.errors import OperationFailed, RinggossipError, UsageError, only_error
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -157,13 +157,16 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
 
     @wraps(command)
     def function(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[str], **options: Any) -> int:
-        from ringgossip.cli.other_user import check_user
+        from ringgossip.cli.other_user import become_sudo_user, data_of_sudo_user
 
         addresses = {key: options.pop(key) for key in last_run.ADDRESS_FLAGS}
         keys = {key: options.pop(key) for key in ("exclude", "replace", "by_node")}
         entries = folder_flags(share, deliver, mirror, **keys)
         named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
-        check_user(options["data"], options["config_path"], named)
+        if (data := data_of_sudo_user(options["data"], options["config_path"], named)) is not None:
+            user = become_sudo_user()
+            Journal(options["log_format"]).tell(f"running as {user}, who owns the node in {data}")
+            options["data"] = str(data)
         return command(flags=entries | addresses, **options)
 
     folders: dict[str, Any] = {"multiple": True, "metavar": "KIND=DIR"}
@@ -275,6 +278,17 @@ def narrowed_flags(config: "PeerConfig", flags: Mapping[str, Any]) -> Iterator[s
                 )
 
 
+def check_not_running(data: Path) -> None:
+    """Raise `OperationFailed` if a peer has this data folder. Its ports would otherwise get the blame."""
+    from ringgossip.api.connection import lock_holder
+
+    if process := lock_holder(str(data)):
+        raise OperationFailed(
+            f"{data} is in use by process {process}, so this node's peer already runs: `ringgossip stop` "
+            "stops it; for a second node on this machine, give another --data"
+        )
+
+
 def check_shares(config: "PeerConfig", shares: "Iterable[ShareFolder]") -> None:
     """Raise `UsageError` if one of `shares` would publish this node's keys."""
     from ringgossip.node.sharing.selection import Selection
@@ -348,6 +362,7 @@ def run(
         # threads, which makes forking unsafe.
         config = joining.load(partial(load_config if started else load_config_apart, flags=flags))
         if not started:
+            check_not_running(config.data)
             shares = flags.get("share", ())
             check_shares(config, (one for one in shares if one in config.share))
             for share in (one for one in shares if not one.folder.exists()):

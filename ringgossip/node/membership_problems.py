@@ -46,8 +46,7 @@ def rights_remedy(ours: NodeCertificate, needed: str) -> str:
     """Return how this node gets the rights in `needed`, such as `--may games,models`."""
     if ours.grant is None:
         return f"enroll it again with {needed}"
-    how = "by `ringgossip token`, or by `ringgossip start` after you delete its join.token"
-    return f"give it a token made with {needed}: {how}"
+    return f"join with a new token, which `ringgossip token {needed}` makes on the authority's machine"
 
 
 def address_taken(address: Address, name: str) -> Problem:

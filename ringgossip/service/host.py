@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from ringgossip.config import PeerConfig
+from ringgossip.config import PeerConfig, load_config
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.service.attachments import Attachments, standalone
@@ -37,18 +37,25 @@ async def open_peer(
     """
     try:
         async with AsyncExitStack() as stack:
+            config = config if isinstance(config, PeerConfig) else load_config(Path(config))
+            port = None
+            if config.status is not None:
+                from ringgossip.service.http import status_port
+
+                # Bind first: a peer that fails after it has joined would stay in the cluster as a lost node.
+                port = await stack.enter_async_context(status_port(config.status))
             peer = await stack.enter_async_context(open_runtime_peer(config, embedded=embedded))
             nursery = await stack.enter_async_context(trio.open_nursery())
             stack.callback(nursery.cancel_scope.cancel)
             calls = {**CALLS, **(attachments or standalone()).calls, **more_calls}
             await stack.enter_async_context(control_socket(peer, peer.config.data, nursery, calls))
-            if peer.config.status is not None:
+            if port is not None:
                 from ringgossip.service.http import serving_pages
                 from ringgossip.service.pages import pages_of
 
                 await stack.enter_async_context(
                     serving_pages(
-                        peer.config.status,
+                        port,
                         pages_of(peer),
                         nursery,
                         peer.note_fault,

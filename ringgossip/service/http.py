@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import parse_qsl
 
 import h11
@@ -150,9 +150,33 @@ class _Site:
     places: Slots
 
 
+class StatusPort(NamedTuple):
+    """A bound port, on which nothing is served yet."""
+
+    address: Address
+    listeners: list[trio.SocketListener]
+
+
+@asynccontextmanager
+async def status_port(address: Address) -> AsyncIterator[StatusPort]:
+    """Listen on `address` until the block ends. Raises `OperationFailed` if it cannot be bound."""
+    try:
+        listeners = await trio.open_tcp_listeners(address.port, host=address.host)
+    except (OSError, UnicodeError) as error:
+        raise OperationFailed(
+            f"status: cannot listen on {address} ({getattr(error, 'strerror', None) or error}): "
+            "stop the program that uses it, or choose another `status:`"
+        ) from error
+    try:
+        yield StatusPort(address, listeners)
+    finally:
+        for listener in listeners:
+            listener.socket.close()
+
+
 @asynccontextmanager
 async def serving_pages(
-    address: Address,
+    port: StatusPort,
     pages: Pages,
     nursery: trio.Nursery,
     note_fault: NoteFault | None = None,
@@ -165,15 +189,9 @@ async def serving_pages(
 
     An unexpected exception fails only one page or connection, and is passed to `note_fault`. The accepted
     host names are `localhost` and `names`. If other machines can reach the port, `warn` is called and the
-    names in `outside` are accepted too. Raises `OperationFailed` if the address cannot be bound.
+    names in `outside` are accepted too.
     """
-    try:
-        listeners = await trio.open_tcp_listeners(address.port, host=address.host)
-    except (OSError, UnicodeError) as error:
-        raise OperationFailed(
-            f"status: cannot listen on {address} ({getattr(error, 'strerror', None) or error}): "
-            "stop the program that uses it, or choose another `status:`"
-        ) from error
+    address, listeners = port
     bound = [listener.socket.getsockname() for listener in listeners]
     local = all(ipaddress.ip_address(host.partition("%")[0]).is_loopback for host, *_ in bound)
     if not local:

@@ -1,7 +1,9 @@
 """The first day needs no shell trick or YAML: `token`, `stop`, orders without a folder, and folder flags."""
 
+import fcntl
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -9,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import trio
 from waiting import TIMEOUT, until
 
 from ringgossip._base.locations import token_copy
@@ -17,10 +20,12 @@ from ringgossip.cli.authority import authority_and_subject
 from ringgossip.cli.peer import folder_flags
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, load_config
+from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import create_cluster, enroll, retire
 from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.tokens import read_token
+from ringgossip.identity.tokens import join, make_token, read_token
 from ringgossip.node.token_keeper import TokenKeeper
+from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
 
 Captured = pytest.CaptureFixture[str]
@@ -82,10 +87,11 @@ def test_orders_need_no_folder_and_stop_names_what_no_other_node_has(capsys: Cap
 
 
 @pytest.mark.slow
-def test_stop_returns_when_the_data_folder_is_free(capsys: Captured) -> None:
-    import fcntl
-
+def test_second_start_advises_stop_which_frees_the_data_folder(capsys: Captured) -> None:
     with running("start"):
+        listen = str(Client("a").address)
+        assert main(["start", "--listen", listen]) == 1
+        assert "already runs: `ringgossip stop`" in capsys.readouterr().err
         assert main(["stop"]) == 0
         with Path("a/lock").open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -110,10 +116,6 @@ def first_node() -> PeerConfig:
 
 @pytest.mark.trio
 async def test_stop_leaves_an_embedded_peer_to_its_program(capsys: Captured, monkeypatch) -> None:
-    import trio
-
-    from ringgossip.service.attachments import Attachments
-
     signalled = []
     monkeypatch.setattr(os, "kill", lambda *arguments: signalled.append(arguments))
     programs = Attachments()
@@ -153,6 +155,44 @@ def test_single_argument_is_the_subject_unless_it_is_an_authority() -> None:
     for folder in ("a", "a/authority"):
         assert authority_and_subject(folder, None) == (Path(folder), None)
         assert main(["revoke", folder]) == 2
+
+
+# --- advice that the next command accepts ---------------------------------------------------------
+
+
+def test_settings_of_a_machine_that_has_not_joined_are_checked_as_join_reads_them(capsys: Captured) -> None:
+    Path("node.yaml").write_text("bandwidth: {send_bytes_per_second: 50 MB/s}")
+    assert answer("config check", capsys)["valid"]
+    shown = answer("config show", capsys)["config"]
+    assert (shown["node"], shown["bandwidth.send_bytes_per_second"]) == (None, 50_000_000)
+    assert "ringgossip join" in answer("doctor", capsys, code=1)["checks"][0]["do"]
+    Path("node.yaml").write_text("bandwith: 1")
+    assert main(["config", "check"]) == 2
+    [mistake] = capsys.readouterr().err.splitlines()
+    assert "bandwith" in mistake
+
+
+@pytest.mark.trio
+async def test_taken_status_port_fails_before_the_peer_opens() -> None:
+    data = first_node().data
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        config = load_config(None, flags={"status": f"127.0.0.1:{taken.getsockname()[1]}"})
+        with pytest.raises(OperationFailed, match="status: cannot listen"):
+            async with open_peer(config):
+                pass
+    assert not (data / "index.db").exists()
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("deliver", "is_swapped"), [("games=g", True), ("models=m", False)])
+async def test_player_that_shares_models_is_asked_whether_it_meant_deliver(deliver, is_swapped) -> None:
+    create_cluster(Path("authority"), "ours")
+    join(make_token(Path("authority"), seeds=("127.0.0.1:1",)), Path("a/credentials"))
+    Path("m").mkdir()
+    async with open_peer(load_config(None, flags=folder_flags(["models=m"], [deliver]))) as peer:
+        [remedy] = [each["remedy"] for each in peer.status()["problems"] if "permitted" in each["code"]]
+    assert ("use --deliver" in remedy) == is_swapped
+    assert "`ringgossip token --may games,npz,models`" in remedy
 
 
 # --- --exclude, --replace and --by-node -----------------------------------------------------------

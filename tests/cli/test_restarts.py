@@ -1,8 +1,11 @@
 """A machine is restarted without its flags, or with another data folder."""
 
 import os
+import pwd
 import shutil
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,7 +14,7 @@ import pytest
 from peer_configs import config as config
 from waiting import until_async
 
-from ringgossip.cli import data_disk, doctor, earlier_cluster, last_run, main, start
+from ringgossip.cli import data_disk, doctor, earlier_cluster, last_run, main, other_user, start
 from ringgossip.config import ShareFolder, load_config
 from ringgossip.identity.authority import create_cluster
 from ringgossip.identity.tokens import join, make_token
@@ -262,21 +265,45 @@ def test_node_yaml_counts_as_dropped_only_while_it_exists(joined):
 
 
 @pytest.mark.parametrize(
-    ("flags", "code"),
+    ("flags", "data", "is_user"),
     [
-        ("--share games=shared", 2),
-        ("--data b", 2),
-        ("--share games=other", 0),
-        ("--share games=shared --data second", 0),
+        ("--share games=shared", "b", True),
+        ("", "b", True),
+        ("--data b", "b", True),
+        ("--share games=other", None, False),
+        ("--share games=shared --data second", "second", False),
     ],
 )
-def test_sudo_is_refused_for_the_node_of_its_user(joined, monkeypatch, flags, code):
-    uid = os.geteuid() or 1234
+def test_sudo_continues_the_node_of_its_user_as_that_user(joined, monkeypatch, flags, data, is_user):
+    uid, became, ran = os.geteuid() or 1234, [], []
     os.chown("b/last_command", uid, -1)
     monkeypatch.setenv("SUDO_USER", "you")
     monkeypatch.setenv("SUDO_UID", str(uid))
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr("ringgossip.cli.other_user.local_data", lambda _: None)
-    monkeypatch.setattr("ringgossip.cli.other_user.user_data", lambda _: Path("b"))
-    monkeypatch.setattr("ringgossip.cli.peer.run", lambda *_: 0)
-    assert main(["join", "@token", *flags.split()]) == code
+    monkeypatch.setattr(other_user, "local_data", lambda _: None)
+    monkeypatch.setattr(other_user, "user_data", lambda _: Path("b"))
+    monkeypatch.setattr(other_user, "become_sudo_user", lambda: became.append("you"))
+    monkeypatch.setattr("ringgossip.cli.peer.run", lambda joining, *_: ran.append(joining._data))
+    assert main(["join", "@token", *flags.split()]) == 0
+    assert (ran, bool(became)) == ([data], is_user)
+
+
+@pytest.mark.linux
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_peer_that_gave_up_root_can_still_read_its_own_process():
+    nobody = pwd.getpwnam("nobody")
+    code = (
+        "import os; from ringgossip.cli.other_user import become_sudo_user; become_sudo_user();"
+        "open('/proc/self/environ').close(); print(*os.getresuid(), os.getgid(), 0 in os.getgroups())"
+    )
+    around = {"SUDO_USER": "nobody", "SUDO_UID": str(nobody.pw_uid), "PYTHONPATH": os.pathsep.join(sys.path)}
+    printed = subprocess.check_output([sys.executable, "-c", code], env=os.environ | around, text=True)
+    assert printed.split() == [*[str(nobody.pw_uid)] * 3, str(nobody.pw_gid), "False"]
+
+
+def test_user_is_refused_the_folders_of_roots_node(joined, monkeypatch, capsys):
+    monkeypatch.setattr(os, "geteuid", lambda: 1234)
+    monkeypatch.setattr(other_user, "local_data", lambda _: None)
+    monkeypatch.setattr(other_user, "ROOT_DATA", Path("b"))
+    assert main(["join", "@token", "--share", "games=shared"]) == 2
+    assert "as root" in capsys.readouterr().err

@@ -11,7 +11,16 @@ from waiting import TIMEOUT
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
-from ringgossip.service.http import MAX_CONNECTIONS, Feed, Page, Query, json_page, serving_pages, text_page
+from ringgossip.service.http import (
+    MAX_CONNECTIONS,
+    Feed,
+    Page,
+    Query,
+    json_page,
+    serving_pages,
+    status_port,
+    text_page,
+)
 
 pytestmark = pytest.mark.trio
 
@@ -30,7 +39,7 @@ def always(page: Page) -> Callable[[Query], Awaitable[Page]]:
 async def served(where: Address = ANY, **options: Any) -> AsyncIterator[Address]:
     pages = {"/health": always(json_page({"healthy": True})), "/broken": always(text_page("ill", 503))}
     async with trio.open_nursery() as nursery:
-        async with serving_pages(where, pages, nursery, **options) as address:
+        async with status_port(where) as port, serving_pages(port, pages, nursery, **options) as address:
             yield Address("127.0.0.1", address.port)
         nursery.cancel_scope.cancel()
 
@@ -158,7 +167,7 @@ async def test_a_page_with_a_bug_in_it_ends_one_request_and_not_the_peer(caplog)
 
     pages = {"/status": buggy, "/health": always(text_page("well"))}
     async with trio.open_nursery() as nursery:
-        async with serving_pages(ANY, pages, nursery) as at:
+        async with status_port(ANY) as port, serving_pages(port, pages, nursery) as at:
             assert (await ask(at, get("/status"))).startswith(b"HTTP/1.1 500")
             assert (await ask(at, get("/health"))).startswith(b"HTTP/1.1 200")
         nursery.cancel_scope.cancel()
@@ -168,7 +177,7 @@ async def test_a_page_with_a_bug_in_it_ends_one_request_and_not_the_peer(caplog)
 async def test_a_port_in_use_is_one_line_that_says_what_to_do() -> None:
     async with served() as address, trio.open_nursery() as nursery:
         with pytest.raises(OperationFailed, match=r"status: cannot listen on .*choose another `status:`"):
-            async with serving_pages(address, {}, nursery):
+            async with status_port(address) as port, serving_pages(port, {}, nursery):
                 pass
 
 
@@ -241,7 +250,7 @@ async def test_feed_sends_each_change_once_and_then_keepalives(
         return Feed(latest)
 
     async with trio.open_nursery() as nursery:
-        async with serving_pages(ANY, {"/live": feed}, nursery) as at:
+        async with status_port(ANY) as port, serving_pages(port, {"/live": feed}, nursery) as at:
             stream = await trio.open_tcp_stream(at.host, at.port)
             await stream.send_all(get("/live"))
             answer = b""
@@ -261,7 +270,7 @@ async def test_page_receives_the_decoded_query() -> None:
         return json_page(dict(query))
 
     async with trio.open_nursery() as nursery:
-        async with serving_pages(ANY, {"/echo": echo}, nursery) as at:
+        async with status_port(ANY) as port, serving_pages(port, {"/echo": echo}, nursery) as at:
             assert (await ask(at, get("/echo?text=a%2Fb+c&x=%FF&x"))).endswith(
                 b'{"text": "a/b c", "x": "\\ufffd"}\n'
             )

@@ -88,10 +88,13 @@ class Shares:
             if allows(ours.may, share.kind, share.as_) if share.as_ else allows_kind(ours.may, share.kind):
                 continue
             needed = f"--may {rights_text((*(ours.may or ()), share.kind))}"
+            remedy = rights_remedy(ours, needed)
+            if all(rule.kind != share.kind for rule in self._engine.config.deliver):
+                remedy = f"to receive {share.kind} there, use --deliver instead; to publish them, {remedy}"
             yield problem(
                 "share_not_permitted",
                 f"nothing in {share.folder} is published: this node may not publish these {share.kind}",
-                rights_remedy(ours, needed),
+                remedy,
             )
 
     async def run(self) -> None:
