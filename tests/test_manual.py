@@ -61,6 +61,32 @@ def test_the_readme_and_help_list_every_page_in_the_same_parts_and_words() -> No
     assert TOPICS.keys() & COMMANDS.keys() == {"members"}  # A topic hides `help COMMAND`.
 
 
+def test_there_are_at_most_fifteen_guides_and_a_dozen_terms() -> None:
+    assert len(PARTS["Guides"]) <= 15
+    assert len(table("concepts.md", "term")[1:]) <= 12
+
+
+def test_only_the_page_on_upgrades_names_a_release() -> None:
+    prose = {name: re.sub(r"(?ms)^```.*?^```", "", text) for name, text in TEXTS.items()}
+    assert [name for name, text in prose.items() if re.search(r"(?<![\d.])0\.\d+\.0(?!\.?\d)", text)] == [
+        "upgrades.md"
+    ]
+
+
+def test_no_command_needs_the_data_folder_in_a_shell_variable() -> None:
+    assert [name for name, text in TEXTS.items() if re.search(r"\bDATA=|\$DATA\b", text)] == []
+
+
+def test_the_python_page_names_every_error_that_a_caller_can_get() -> None:
+    public = [
+        name
+        for name, found in vars(ringgossip.errors).items()
+        if isinstance(found, type) and issubclass(found, Exception)
+    ]
+    # A peer handles `PeerMisbehaved` itself.
+    assert [name for name in public if not re.search(rf"{name}`", TEXTS["python.md"])] == ["PeerMisbehaved"]
+
+
 def test_messages_name_existing_topics_and_nothing_installs_ringgossip_from_a_registry() -> None:
     code = [path.read_text(encoding="utf-8") for path in (REPOSITORY / "ringgossip").rglob("*.py")]
     text = "\n".join([*code, *TEXTS.values()])

@@ -33,7 +33,7 @@ from typing import Any
 import pytest
 from cluster import free_port
 from games import add_games, create_games_db
-from manual import PLAYER, REPOSITORY, SET_DATA, TEXTS, Block, blocks_of, table_rows
+from manual import PLAYER, REPOSITORY, TEXTS, Block, blocks_of, table_rows
 from netns import Lan, missing, run
 from waiting import until
 
@@ -156,7 +156,7 @@ class Machines:
 
     def with_homes(self, text: str) -> str:
         """Make `scp FILE HOST:` copy to that machine's folder."""
-        return re.sub(r"(?m)^(scp .* ([\w-]+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
+        return re.sub(r"(?m)\b(scp .*  ([\w-]+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
 
     def settings(self, machine: str) -> dict[str, str]:
         """Return the variables that stand in for this machine's own port, disk and host name."""
@@ -196,7 +196,7 @@ class Machines:
         return done.stdout
 
     def script(self, machine: str, text: str) -> list[str]:
-        return ["bash", "-euo", "pipefail", "-c", f"{SET_DATA}\n{self.translate(machine, text)}"]
+        return ["bash", "-euo", "pipefail", "-c", self.translate(machine, text)]
 
     def begin(self, machine: str, text: str, place: str) -> None:
         """Start a background command and wait until it reports that it is ready."""
@@ -312,6 +312,7 @@ def test_the_readme_can_be_followed_between_two_network_namespaces(tmp_path: Pat
 def test_enrolled_machine_of_the_guide_gets_the_model(cluster: Machines) -> None:
     follow(cluster, "members.md")
     written, delivered = (cluster.here(name) / "checkpoints/model.pth" for name in ("A", "gpu-1"))
+    until(delivered.exists, "the model on gpu-1")
     assert delivered.read_bytes() == written.read_bytes()
 
 

@@ -3,7 +3,7 @@
     python tests/walk_guides.py [--write] [--venv DIR] starting.md sharing.md ...
 
 Run it as root after you change a guide or a message. A page takes about a minute, so pytest runs only the
-blocks marked `on` (see `test_readme.py`). This runs those too, after the README's, and reads further marks:
+blocks marked `on` (see `test_readme.py`). This runs those too, after the README's two commands, and reads further marks:
 
     <!-- walk: A -->                        which machine runs it
     <!-- walk: A, in the background -->     the machine's peer; it replaces the one that runs there
@@ -27,12 +27,18 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent / "helpers"))
 
-from manual import MANUAL, PLAYER, REPOSITORY, SET_DATA, Block, blocks_of
+from manual import MANUAL, PLAYER, REPOSITORY, TEXTS, Block, blocks_of
 from netns import Lan, run
 from waiting import until
 
 MACHINES = ("A", "B", "C", "gpu-1", "gpu-2", "spot", "trainer", "laptop")
-OWN_CLUSTER = ("README.md", "starting.md", "facade.md", "simulation.md")  # These need no A and B first.
+OWN_CLUSTER = (
+    "README.md",
+    "starting.md",
+    "rsync.md",
+    "facade.md",
+    "simulation.md",
+)  # These start A and B themselves.
 USER = 4242
 ENTER = f"""
 hostname "$0" && mount --bind "$WALK/$0/home" /home && mount --bind "$WALK/$0/srv" /srv &&
@@ -52,7 +58,7 @@ class Walk:
         self._folder, self._lan, self._venv = folder, lan, venv
         self._peers: dict[str, subprocess.Popen[bytes]] = {}
         self._job_groups: list[int] = []  # of blocks that left a command running with `&`
-        self._knows_data: set[str] = set()
+
         # what the manual writes -> what it is in this run
         self._actual = {"10.0.0.": "10.77.0.", "/home/you/ringgossip/.venv": str(venv)}
         (folder / "passwd").write_text(f"you:x:{USER}:{USER}::/home/you:/bin/bash\n")
@@ -64,10 +70,10 @@ class Walk:
             run(*lan.within(machine), "ip", "route", "add", "default", "dev", "eth0")
         run("chown", "-R", f"{USER}:{USER}", str(folder))
 
-    def follow(self, page: Path) -> list[str]:
-        """Run a page, and return its samples in order."""
+    def follow(self, text: str, name: str) -> list[str]:
+        """Run the text of a page, and return its samples in order."""
         printed, samples = "", []
-        for block in blocks_of(page.read_text(), page.name):
+        for block in blocks_of(text, name):
             for step in filter(None, block.marks.get("first", "").split(", ")):
                 self._prepare(*step.split())
             if "sample" in block.marks:
@@ -125,9 +131,7 @@ class Walk:
         if block.language == "python":
             named = re.match(r"# (\w+\.py)", block.text)
             return f"{f'cat > {named[1]}' if named else 'python -'} <<'END'\n{block.text}END"
-        if SET_DATA in block.text:
-            self._knows_data.add(machine)
-        return f"{SET_DATA}\n{block.text}" if machine in self._knows_data else block.text
+        return block.text
 
     def _start(self, machine: str, script: str, log: Path) -> "subprocess.Popen[bytes]":
         for written, actual in self._actual.items():
@@ -166,8 +170,9 @@ def main() -> None:
             closing(Walk(Path(folder), lan, options.venv)) as walk,
         ):
             if name not in OWN_CLUSTER:
-                walk.follow(REPOSITORY / "README.md")
-            samples = walk.follow(page)
+                # Only the two commands: a guide must create every file that it uses.
+                walk.follow(TEXTS["README.md"].split("\n## ")[0], "README.md")
+            samples = walk.follow(page.read_text(), name)
         if options.write:
             write_samples(page, samples)
 

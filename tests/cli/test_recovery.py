@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from manual import REPOSITORY, SET_DATA, blocks
+from manual import DATA_FOLDER, REPOSITORY, blocks
 from waiting import until
 
 from ringgossip import connect
@@ -39,7 +39,8 @@ class Machine:
         self.process: subprocess.Popen[bytes] | None = None
 
     def run(self, line: str) -> None:
-        subprocess.run(["sh", "-c", f"DATA=data; {line}"], cwd=self.folder, check=True)
+        line = line.replace(DATA_FOLDER, "data").replace("~", str(self.folder))
+        subprocess.run(["sh", "-c", line], cwd=self.folder, check=True)
 
     def start(self, line: str) -> None:
         log = self.folder / "log"
@@ -126,16 +127,14 @@ def test_several_folders_read_a_former_ledger_at_once(tmp_path: Path) -> None:
         assert all(threads.map(read_entries, [file] * 100))
 
 
-def test_backup_names_the_default_data_folder() -> None:
-    assert SET_DATA in LINES
-    assert (
-        subprocess.check_output(["sh", "-c", f'{SET_DATA}; echo "$DATA"'], text=True) == f"{default_data()}\n"
-    )
-
-
-def test_backup_names_the_data_folder_of_the_environment() -> None:
-    script = f'RINGGOSSIP_DATA=/elsewhere; {SET_DATA}; echo "$DATA"'
-    assert subprocess.check_output(["sh", "-c", script], text=True) == "/elsewhere\n"
+def test_backup_names_the_default_data_folder_of_a_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 4242)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    assert DATA_FOLDER in BACK_UP
+    assert Path(DATA_FOLDER).expanduser() == default_data()
 
 
 def test_backup_is_private(tmp_path: Path) -> None:

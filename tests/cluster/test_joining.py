@@ -112,7 +112,7 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
         assert hub.client.gc(force=True)["removed"]
     [script] = [text for text in blocks("members.md", "bash") if "--keep-games-except" in text]
     script = script.replace("spot-k3v7oxq2mdya", stolen.name)
-    script = script.replace('"$DATA"', f"{cluster.authority} --data {hub.data}")
+    script = script.replace("revoke ", f"revoke {cluster.authority} --data {hub.data} ")
     program = f'ringgossip() {{ "$0" -m ringgossip "$@"; }}\n{script}'
     subprocess.run(["bash", "-ec", program, sys.executable], cwd=tmp_path, check=True, timeout=120)
     kept = hub.client.artifacts("games")

@@ -11,10 +11,7 @@ TEXTS = {
     for path in (REPOSITORY / "README.md", *sorted(MANUAL.glob("*.md")))
 }
 PLAYER = "node-k3v7oxq2mdya"  # what the manual calls the node on B
-SET_DATA = (
-    'DATA=${RINGGOSSIP_DATA:-$([ "$(id -u)" = 0 ] && echo /var/lib '
-    '|| echo "${XDG_DATA_HOME:-$HOME/.local/share}")/ringgossip}'
-)
+DATA_FOLDER = "~/.local/share/ringgossip"  # how the guides write the data folder
 
 
 def table_rows(page: str) -> list[list[str]]:
