@@ -3,7 +3,8 @@
     python tests/walk_guides.py [--write] [--venv DIR] starting.md sharing.md ...
 
 Run it as root after you change a guide or a message. A page takes about a minute, so pytest runs only the
-blocks marked `on` (see `test_readme.py`). This runs those too, after the README's two commands, and reads further marks:
+blocks marked `on` (see `test_readme.py`). This runs those too, after the README's two commands,
+and reads further marks:
 
     <!-- walk: A -->                        which machine runs it
     <!-- walk: A, in the background -->     the machine's peer; it replaces the one that runs there

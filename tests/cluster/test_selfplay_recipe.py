@@ -15,7 +15,7 @@ from cluster import Cluster
 from manual import TEXTS
 from waiting import until
 
-PAGE = TEXTS["pipelines.md"].split("## Run a self-play loop")[1]
+PAGE = TEXTS["recipes.md"].split("## Run a self-play loop")[1]
 PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+\.py).*?)```", PAGE, re.DOTALL)}
 RULES = dict(re.findall(r"<!-- file: (\S+)\.yaml -->\n```yaml\n(.*?)```", PAGE, re.DOTALL))
 STARTED = {"gpu-1": "play.py", "gpu-2": "play.py", "trainer": "train.py"}

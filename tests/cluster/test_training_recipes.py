@@ -19,7 +19,7 @@ from ringgossip.torch import latest
 
 torch = pytest.importorskip("torch")
 
-PAGES = TEXTS["recipes.md"] + TEXTS["renting.md"]
+PAGES = TEXTS["recipes.md"].split("## Run a self-play loop")[0] + TEXTS["renting.md"]
 PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", PAGES, re.DOTALL)}
 
 
