@@ -156,7 +156,7 @@ class Machines:
 
     def with_homes(self, text: str) -> str:
         """Make `scp FILE HOST:` copy to that machine's folder."""
-        return re.sub(r"(?m)\b(scp .*  ([\w-]+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
+        return re.sub(r"(?m)\b(scp .* ([\w-]+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
 
     def settings(self, machine: str) -> dict[str, str]:
         """Return the variables that stand in for this machine's own port, disk and host name."""
