@@ -11,6 +11,7 @@ from typing import Final
 
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
+from ringgossip._base.paths import exists, is_dir, is_file
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused
 
 _UNFINISHED: Final = "unfinished"  # the folder of files that are being written
@@ -25,8 +26,8 @@ class FolderBackend:
         self._root = root
 
     def _require_root(self) -> None:
-        if not self._root.is_dir():
-            if self._root.exists():
+        if not is_dir(self._root):
+            if exists(self._root):
                 raise BucketError(f"{self._root} is not a folder: move it away, or correct `bucket.url`")
             raise BucketError(f"the folder {self._root} does not exist: create it, or mount its disk")
 
@@ -56,7 +57,7 @@ class FolderBackend:
                     file.writelines(data)
                     file.flush()
                     sync_file(file.fileno())
-                created = [folder for folder in path.parents if not folder.exists()]
+                created = [folder for folder in path.parents if not exists(folder)]
                 path.parent.mkdir(parents=True, exist_ok=True)
                 scratch.replace(path)
             finally:
@@ -82,7 +83,7 @@ class FolderBackend:
     def size(self, key: str) -> int | None:
         with self._using("read"):
             path = self._root / key
-            return path.stat().st_size if path.is_file() else None
+            return path.stat().st_size if is_file(path) else None
 
     def list(self, folder: str, after: str = "") -> list[Listed]:
         with self._using("read"):

@@ -13,6 +13,7 @@ from urllib.parse import unquote
 
 import click
 
+from ringgossip._base.paths import exists, is_dir
 from ringgossip.cli.last_run import with_last_flags
 from ringgossip.cli.options import beside_options, config_option, json_option, local_client
 from ringgossip.cli.output import emit, note, table
@@ -75,7 +76,7 @@ def check(config_path: Path | None, as_json: bool, **beside: str | None) -> None
     config = draft or _load(path, beside)
     problem = _credentials_problem(config) if draft is None else None
     subject = "`ringgossip start` or `join`" if draft else f"node {config.node} of cluster {config.cluster}"
-    absent = dict.fromkeys(share.folder for share in config.share if not share.folder.is_dir())
+    absent = dict.fromkeys(share.folder for share in config.share if not is_dir(share.folder))
     notices = [*config.notices, *(f"share: there is no folder {folder} on this machine" for folder in absent)]
     notices += _bucket_notices(config)
     for notice in () if as_json else notices:
@@ -156,9 +157,9 @@ def _bucket_notices(config: PeerConfig) -> list[str]:
     if config.bucket.url.startswith("file://"):
         folder = Path(unquote(config.bucket.url.removeprefix("file://")))
         missing = f"bucket: there is no folder {folder} on this machine: create it, or mount its disk"
-        if folder.exists():
+        if exists(folder):
             missing = f"bucket: {folder} is not a folder: move it away, or correct `bucket.url`"
-        return [] if folder.is_dir() else [missing]
+        return [] if is_dir(folder) else [missing]
     missing = (
         "bucket: its client is not installed here: run pip install '.[bucket]' in a checkout of ringgossip"
     )

@@ -17,6 +17,7 @@ from typing import Any
 import click
 import trio
 
+from ringgossip._base.paths import exists, is_dir
 from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
 from ringgossip.cli.config import draft_of_new_node
 from ringgossip.cli.data_disk import LAYERS, check_data_disk, file_system_of
@@ -146,11 +147,11 @@ def check_credentials(config: PeerConfig, not_after: int = 0) -> list[Finding]:
         do = "correct `node:` and `cluster:`, or copy the credentials of this node"
         found.append(wrong("credentials", text, do))
     secrets = [folder / name for name in (NODE_KEY, GOSSIP_KEYS, AUTHORITY_KEY)]
-    open_to_others = [path for path in secrets if path.exists() and path.stat().st_mode & 0o077]
+    open_to_others = [path for path in secrets if exists(path) and path.stat().st_mode & 0o077]
     if open_to_others and not ignores_modes(folder):
         names = " ".join(map(str, open_to_others))
         found.append(wrong("credentials", "other users may read or change secrets", f"chmod 600 {names}"))
-    if (folder / AUTHORITY_KEY).exists():
+    if exists(folder / AUTHORITY_KEY):
         text = f"{folder / AUTHORITY_KEY} admits nodes to the cluster, and should not be stored on a node"
         do = "keep it on a machine that is not rented, and delete it here"
         found.append(wrong("credentials", text, do))
@@ -170,8 +171,8 @@ def check_credentials(config: PeerConfig, not_after: int = 0) -> list[Finding]:
 def check_data(config: PeerConfig) -> list[Finding]:
     """Check that the data folder can be written, and that its file system is durable."""
     data = config.data
-    above = next(folder for folder in (data, *data.absolute().parents) if folder.exists())
-    if not above.is_dir():
+    above = next(folder for folder in (data, *data.absolute().parents) if exists(folder))
+    if not is_dir(above):
         return [wrong("data folder", f"{above} is not a folder", "move it away, or change `data:`")]
     if not os.access(above, os.W_OK | os.X_OK):
         do = f"run this and the peer as the owner of {above}, or change `data:`"
@@ -209,7 +210,7 @@ def check_updates(config: PeerConfig) -> list[Finding]:
 
 def check_disk(config: PeerConfig) -> list[Finding]:
     """Check free space against the `disk:` rules."""
-    above = next(folder for folder in (config.data, *config.data.absolute().parents) if folder.exists())
+    above = next(folder for folder in (config.data, *config.data.absolute().parents) if exists(folder))
     use, rules = disk_use(above), config.disk
     if use is None:
         return [unknown("disk", f"the file system of {above} does not report its usage")]
@@ -694,7 +695,7 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
         if silence is None:
             return []  # The configuration errors must be fixed first.
         seeds = [] if config is None else [*check_seeds(config), *probe_bucket(config)]
-        if config is not None and not config.data.exists():
+        if config is not None and not exists(config.data):
             text = f"none has run on {config.data} yet"
             return [*seeds, wrong("peer", text, "start it with `ringgossip peer` and your flags")]
         return [*seeds, failed("peer", silence, "see `ringgossip help problems`")]

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.locations import CREDENTIALS, JOIN_TOKEN, default_data, last_flag, last_folder_flags
+from ringgossip._base.paths import exists
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
 
@@ -53,8 +54,8 @@ def check_replacement(config: PeerConfig) -> None:
 
     Without an index, nothing tells an old model that `scp` has given a new time from a new save.
     """
-    has_run = (config.data / "index.db").exists() or (config.data / "replicas").exists()
-    if has_run or not (config.data / JOIN_TOKEN).exists():
+    has_run = exists(config.data / "index.db") or exists(config.data / "replicas")
+    if has_run or not exists(config.data / JOIN_TOKEN):
         return
     for share in config.share:
         is_copy = share.kind == "models" and not _is_marked(share.folder)
@@ -90,5 +91,5 @@ def _earlier_data(config: PeerConfig, file: Path | None) -> Iterator[Path]:
     ours = {path.absolute() for path in (*config.folders, file) if path is not None}
     for data in (Path(os.environ.get("RINGGOSSIP_DATA") or default_data()), default_data()):
         theirs = {Path(last_flag(data, "--config")), *(flag.folder for flag in last_folder_flags(data))}
-        if ours & theirs and (data / JOIN_TOKEN).exists():
+        if ours & theirs and exists(data / JOIN_TOKEN):
             yield data

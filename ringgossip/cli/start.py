@@ -21,6 +21,7 @@ import click
 
 from ringgossip._base import locations
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN
+from ringgossip._base.paths import exists, is_dir, is_file
 from ringgossip.cli.authority import reads_option, rights_phrase, write_token
 from ringgossip.cli.earlier_cluster import check_new_cluster, check_replacement, mark_folders
 from ringgossip.cli.options import config_option
@@ -143,14 +144,14 @@ def _create_what_is_missing(draft: PeerConfig, path: Path | None) -> NodeCertifi
     authority, credentials = data / AUTHORITY, data / CREDENTIALS
     instead = f"run `{locations.start_command(data)}` to continue it, or start a new cluster"
     configured = draft.credentials not in (NO_CREDENTIALS, credentials)
-    if configured or (path is not None and (path.parent / NODE_CERTIFICATE).exists()):
+    if configured or (path is not None and exists(path.parent / NODE_CERTIFICATE)):
         where = draft.credentials if configured else path
         raise UsageError(f"{where} belongs to an enrolled node: {instead} without this configuration")
     data.mkdir(parents=True, exist_ok=True)
     with alone(data):
         if not _has_files(credentials):
-            if not (authority / AUTHORITY_KEY).exists():
-                if (data / "index.db").exists() or (data / NODE_CERTIFICATE).exists():
+            if not exists(authority / AUTHORITY_KEY):
+                if exists(data / "index.db") or exists(data / NODE_CERTIFICATE):
                     raise UsageError(f"{data} belongs to a node of a cluster: {instead} with another --data")
                 _create(authority, lambda folder: create_cluster(folder, draft.cluster))
             _create(credentials, lambda folder: enroll(authority, draft.node, folder))
@@ -163,7 +164,7 @@ def _create_what_is_missing(draft: PeerConfig, path: Path | None) -> NodeCertifi
 
 
 def _has_files(folder: Path) -> bool:
-    return folder.is_dir() and any(folder.iterdir())
+    return is_dir(folder) and any(folder.iterdir())
 
 
 def _create(folder: Path, fill: Callable[[Path], object]) -> None:
@@ -209,13 +210,13 @@ class _Invitation:
         """Write the token unless it exists, and print the command for the other machines."""
         addresses = peer.config.advertise or own_addresses(peer.address)
         self._say(f"{peer.name} of {self._ours.cluster} is at {', '.join(map(str, addresses))}.")
-        if not self._file.exists():
+        if not exists(self._file):
             self._make_token(tuple(map(str, addresses)))
         if self._token is not None and peer.orders().allow(self._token.grant, time.time()):
             self._explain(self._token, addresses[0], is_guess=not peer.config.advertise)
 
     def _make_token(self, seeds: tuple[str, ...]) -> None:
-        if not (self._authority / AUTHORITY_KEY).is_file():
+        if not is_file(self._authority / AUTHORITY_KEY):
             self._warn(
                 f"there is no {self._file}: make a token with `ringgossip token` where the authority is"
             )

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+from ringgossip._base.paths import exists
 from ringgossip.collecting.faults import SKIPPED, describe, is_corruption
 from ringgossip.collecting.games import Copy, Rules, Wanted
 from ringgossip.collecting.progress import Progress, Sequences, remove
@@ -87,7 +88,7 @@ class Merger:
         for name in sorted(self._names()):
             try:
                 target = self._targets.get(name)
-                if (target is not None and target.is_intact()) or self._path(name).exists():
+                if (target is not None and target.is_intact()) or exists(self._path(name)):
                     self._target(name, check=True)
                     continue
                 if target is not None:
@@ -290,7 +291,7 @@ class Merger:
 
     def _has_room_for(self, name: str) -> bool:
         """Return whether this database exists, also beyond a limit that was lowered, or may be created."""
-        if name in self._targets or self._path(name).exists():
+        if name in self._targets or exists(self._path(name)):
             return True
         limit = self._rules.max_databases
         return len(self._targets) < limit and len(self._names() - {name}) < limit
@@ -349,7 +350,7 @@ def _set_aside(path: Path) -> None:
     """Rename a damaged database to `*.damaged`: users may want to recover what they wrote to it."""
     for suffix in ("", "-wal", "-shm"):
         beside = Path(f"{path}{suffix}")
-        if beside.exists():
+        if exists(beside):
             beside.replace(f"{path}.damaged{suffix}")
 
 

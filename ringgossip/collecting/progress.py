@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import SQLITE_FULL_SYNC, sync_file
+from ringgossip._base.paths import exists
 from ringgossip.collecting.faults import SKIPPED, is_corruption, printable
 from ringgossip.collecting.games import CHANGED, WAITING
 from ringgossip.collecting.source import Anchors
@@ -51,7 +52,7 @@ class Progress:
 
     def _connect(self) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        if not self._path.exists():
+        if not exists(self._path):
             remove(self._path)
         try:
             self._database = self._open(self._path)

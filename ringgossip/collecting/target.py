@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ringgossip._base.durable import SQLITE_FULL_SYNC
+from ringgossip._base.paths import exists
 from ringgossip.collecting.deduplication import Merge, among
 from ringgossip.collecting.faults import is_corruption, isolate
 from ringgossip.collecting.games import Copy, Rules, Shape, quoted, same
@@ -72,7 +73,7 @@ class Target:
 
     def _open(self) -> None:
         self._inodes: list[int | None] = []
-        self._made_at = None if self.path.exists() else time.monotonic()
+        self._made_at = None if exists(self.path) else time.monotonic()
         self._open_path = self.path
         if self._made_at is not None:
             self._open_path = self.path.with_name(f".{self.path.name}.new")
@@ -98,7 +99,7 @@ class Target:
         self._sequences.advance(self.path.stem, self.sequence)
         self._inodes = []
         self._database.close()
-        if self.path.exists():
+        if exists(self.path):
             remove(self._open_path)  # Another program created the file meanwhile: fill that one instead.
         else:
             remove(self.path)  # Remove any journals that a deleted database left at this path.

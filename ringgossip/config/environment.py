@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ringgossip._base.locations import used_data
+from ringgossip._base.paths import exists
 from ringgossip.config.model import Key, keys_of
 from ringgossip.config.proxy import is_socks
 from ringgossip.config.settings import PeerConfig
@@ -30,12 +31,12 @@ def existing_config(path: Path | None = None) -> Path | None:
     """
     if (path := path or _path_in("RINGGOSSIP_CONFIG")) is None:
         here = Path("node.yaml")
-        if here.exists():
+        if exists(here):
             return here
-        if Path("node.yml").exists():
+        if exists(Path("node.yml")):
             _warn_of_ignored(Path("node.yml").absolute())
         return None
-    if not path.exists():
+    if not exists(path):
         raise UsageError(f"there is no file {path}: write it, or name the right one with --config FILE")
     return path
 

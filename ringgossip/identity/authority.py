@@ -34,6 +34,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from ringgossip._base.descriptors import open_fd
+from ringgossip._base.paths import exists, is_dir, is_file
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity import check_cluster_name, check_node_name
 from ringgossip.identity.certificate import (
@@ -345,7 +346,7 @@ class _Authority:
 
 def require_authority(folder: Path) -> None:
     """Raise `CredentialsError` unless `folder` has an authority's key."""
-    if not (folder / AUTHORITY_KEY).is_file():
+    if not is_file(folder / AUTHORITY_KEY):
         raise CredentialsError(
             f"there is no authority in {folder} ({AUTHORITY_KEY} is missing): run this on the machine "
             "that has it, usually the one that runs `ringgossip start`, or name its folder"
@@ -376,14 +377,14 @@ def _authority(folder: Path) -> Iterator[_Authority]:
 
 def _refuse_foreign(target: Path, folder: Path, authority: AuthorityCertificate, node: str) -> None:
     """Raise unless `target` is absent, holds no credentials, or holds the credentials of `node`."""
-    if not target.exists():
+    if not exists(target):
         return
-    if not target.is_dir():
+    if not is_dir(target):
         raise CredentialsError(f"{target} is not a folder: give -o another folder")
     if target.resolve() == folder.resolve():
         raise CredentialsError(f"{target} holds the authority's key: give -o another folder")
     ours = (NODE_CERTIFICATE, NODE_KEY, AUTHORITY_KEY, AUTHORITY_CERTIFICATE, GOSSIP_KEYS)
-    if not any((target / name).exists() for name in ours):
+    if not any(exists(target / name) for name in ours):
         return
     elsewhere = "give -o another folder"
     try:

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from ringgossip._base.paths import is_dir
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.identity.authority import AUTHORITY_CERTIFICATE, GOSSIP_KEYS, NODE_CERTIFICATE, NODE_KEY
@@ -113,7 +114,7 @@ class Credentials:
         """
         again = "copy here all files that `ringgossip enroll` wrote for this node on the authority's machine"
         try:
-            if not folder.is_dir():
+            if not is_dir(folder):
                 raise CredentialsError.because(f"no credentials in {folder}", again)
         except PermissionError:
             raise not_accessible(folder, folder) from None

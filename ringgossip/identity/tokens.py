@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from ringgossip._base.paths import exists
 from ringgossip._base.text import utc_text
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity import Address, check_node_name
@@ -371,7 +372,7 @@ def _write_terms(token: Token, folder: Path) -> None:
 def _held(folder: Path) -> _Held:
     path = folder / NODE_KEY
     remedy = "remove it, and this machine joins as a new node"
-    if not path.exists():
+    if not exists(path):
         return _Held(Ed25519PrivateKey.generate(), None)
     key = private_key_from_pem(read_file(path, secret=True, remedy=remedy), path, remedy)
     try:

@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from ringgossip._base.paths import exists
 from ringgossip.errors import CredentialsError
 from ringgossip.identity.certificate import AuthorityCertificate
 from ringgossip.identity.credentials import trust
@@ -57,7 +58,7 @@ def load_web_identity(data: Path, authority: AuthorityCertificate, names: Sequen
     again = f"remove {folder}, and a new certificate and token are made at the next start"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        if not (folder / TOKEN).exists():
+        if not exists(folder / TOKEN):
             write_atomic(folder / TOKEN, f"{secrets.token_urlsafe(24)}\n".encode(), PRIVATE)
         if _is_due(folder, names):
             _make(folder, names)

@@ -12,6 +12,7 @@ from typing import Final
 import trio
 
 from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN
+from ringgossip._base.paths import exists, is_dir
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.newcomers import ABILITIES, Learning
@@ -22,7 +23,7 @@ _POLL: Final = 0.5
 
 def is_from_backup(data: Path) -> bool:
     """Return whether `start` has run on a data folder that has no index. Call this before opening it."""
-    return (data / AUTHORITY).is_dir() and (data / JOIN_TOKEN).exists() and not (data / "index.db").exists()
+    return is_dir(data / AUTHORITY) and exists(data / JOIN_TOKEN) and not exists(data / "index.db")
 
 
 class FirstContact:
@@ -74,7 +75,7 @@ class FirstContact:
         if self._state is not Newcomer.NO:
             self._engine.perform([store_newcomer(self._state)])
             self._engine.advertise(ABILITIES[self._state])
-        if (self._engine.store.data / AUTHORITY).is_dir():
+        if is_dir(self._engine.store.data / AUTHORITY):
             self._engine.perform([store_authority(authority)])
 
     async def run(self) -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import trio
 
+from ringgossip._base.paths import is_file
 from ringgossip._base.text import names_text
 from ringgossip.config import PeerConfig
 from ringgossip.content.catalog import Unlisted
@@ -179,7 +180,7 @@ def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str
         if is_database(record) and not is_elsewhere(record)
     )
     replaced = engine.store.changed_replicas.last_copies()
-    return sorted(str(path) for path in (*paths, *replaced) if path.is_file())
+    return sorted(str(path) for path in (*paths, *replaced) if is_file(path))
 
 
 def written_replicas(engine: Engine) -> list[Problem]:

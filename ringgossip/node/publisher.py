@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 
 from ringgossip._base.frozen import frozen
+from ringgossip._base.paths import exists
 from ringgossip._base.text import names_text
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
@@ -192,7 +193,7 @@ class Publisher:
         known = self._engine.store.source_of(key.kind, key.name)
         shares = (share for share in self._engine.config.share if share.kind == key.kind and not share.as_)
         paths = [share.folder / key.name for share in shares] if known is None else [Path(known)]
-        return next((path for path in paths if path.exists()), None)
+        return next((path for path in paths if exists(path)), None)
 
     async def roll_back(self, request: RollbackRequest) -> RolledBack:
         """Republish an older version's content, between the other publications of that name."""

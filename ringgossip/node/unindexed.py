@@ -6,6 +6,7 @@ A lost or restored index, or `join --move`, leaves them without their signed rec
 import re
 from typing import Final
 
+from ringgossip._base.paths import exists
 from ringgossip.content.record import ArtifactKey
 from ringgossip.node.engine import Engine
 
@@ -23,7 +24,7 @@ def unindexed_last_copies(engine: Engine) -> list[str]:
     return sorted(
         stray.text
         for stray in strays
-        if _may_be_last_copy(engine, stray, authors) and (replicas / stray.text).exists()
+        if _may_be_last_copy(engine, stray, authors) and exists(replicas / stray.text)
     )
 
 

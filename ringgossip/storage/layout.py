@@ -15,6 +15,7 @@ from threading import Lock, RLock
 from typing import IO, Final
 
 from ringgossip._base import disks
+from ringgossip._base.paths import exists, is_dir
 from ringgossip._base.processes import close_in_children
 from ringgossip.config.settings import DiskRules
 from ringgossip.content.record import ArtifactKey, Record
@@ -273,10 +274,10 @@ class ReplicaFolders(contextlib.ExitStack):
 def _make_folder(data: Path) -> None:
     """Create the data folder and its missing parents durably."""
     missing = [data]
-    while not missing[-1].parent.exists():
+    while not exists(missing[-1].parent):
         missing.append(missing[-1].parent)
     for folder in reversed(missing):
-        if not folder.is_dir():
+        if not is_dir(folder):
             folder.mkdir(exist_ok=True)
             sync_folder(folder.parent)
 
@@ -288,15 +289,15 @@ def _refuse_what_is_not_ours(data: Path) -> None:
     by its lock file or its index.
     """
     index = data / "index.db"
-    if (data / "lock").exists() or is_index(index):
+    if exists(data / "lock") or is_index(index):
         return
     for name in _FOLDERS:
-        if (data / name).is_dir() and any((data / name).iterdir()):
+        if is_dir(data / name) and any((data / name).iterdir()):
             raise StoreError(
                 f"{data / name} was not made by ringgossip: choose another `data:`; in a copy of a peer's "
                 "data folder its `lock`, or its `index.db` and `index.db-wal`, are missing: copy them too"
             )
-    if index.exists() and index.stat().st_size:
+    if exists(index) and index.stat().st_size:
         raise StoreError(f"{index} was not made by ringgossip: choose another `data:`")
 
 

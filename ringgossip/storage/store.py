@@ -19,6 +19,7 @@ from typing import IO, Final
 
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
+from ringgossip._base.paths import exists, is_file
 from ringgossip.config.settings import DiskRules
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest
@@ -200,7 +201,7 @@ class Store:
         layout = Layout(data)
         lock = layout.lock()
         layout.save_stop_reason(None)
-        lost = "" if layout.index.exists() or not layout.has_files() else f"{layout.index} was lost"
+        lost = "" if exists(layout.index) or not layout.has_files() else f"{layout.index} was lost"
         try:
 
             def opened() -> "Store":
@@ -713,7 +714,7 @@ class Store:
     def disposable_copy(self, record: Record, file: Path) -> Path:
         """Return a copy of a version's file that programs may change. The next start deletes it."""
         copy = self._layout.partial / f"{record.root.hex()}.disposable.db"
-        if not copy.exists():
+        if not exists(copy):
             if record.size > free_bytes(self.data) // 2:
                 raise NoRoom(f"{self.data} has too little free space")
             temporary = self.temporary_path()
@@ -731,7 +732,7 @@ class Store:
         place = self._holdings.table.version(record)
         if place is not None and place.kind in (PlaceKind.USER, PlaceKind.CLONE, PlaceKind.SNAPSHOT):
             return None
-        if not self._layout.replica_path(*record.key).is_file():
+        if not is_file(self._layout.replica_path(*record.key)):
             return None
         target = self._holdings.links.target(record.key)
         self._receiving.note_hashed(record)  # A new hard link changes the ctime.
@@ -763,7 +764,7 @@ def _move_index_aside(layout: Layout) -> Path:
     moved = layout.set_aside(layout.index)
     for suffix in ("-wal", "-shm"):
         beside = Path(f"{layout.index}{suffix}")
-        if beside.exists():
+        if exists(beside):
             beside.rename(f"{moved}{suffix}")
     for suffix in ("-journal", ".suspect"):
         remove(Path(f"{layout.index}{suffix}"))

@@ -55,7 +55,7 @@ def test_unreadable_folder_gives_a_permission_hint(folder: Path, monkeypatch: py
     def refuse(_: Path) -> bool:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(Path, "is_dir", refuse)
+    monkeypatch.setattr("ringgossip.identity.credentials.is_dir", refuse)
     with pytest.raises(CredentialsError, match="run ringgossip as its owner"):
         Credentials.load(folder)
 

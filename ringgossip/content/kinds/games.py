@@ -21,6 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Protocol
 
+from ringgossip._base.paths import exists, is_file
 from ringgossip.content.kinds import Inspection, open_steady
 from ringgossip.content.metadata import Value
 from ringgossip.errors import ArtifactRefused
@@ -134,7 +135,7 @@ def is_database_safe_to_sync(path: str | os.PathLike[str]) -> Verdict:
                 return Verdict(False, f"{path}{suffix} may hold {meaning}: publish it, do not copy it")
         if _marked_as_written(path):
             return Verdict(False, f"{path}.writing says that it is being written")
-        if Path(f"{path}-shm").exists():
+        if exists(Path(f"{path}-shm")):
             return Verdict(False, f"{path} may be open in another program: publish it, do not copy it")
         with closing(open_reading(path, timeout=0.0)) as database:
             database.execute("SELECT count(*) FROM sqlite_master").fetchone()
@@ -282,10 +283,10 @@ def open_reading(path: Path, timeout: float = BUSY_TIMEOUT) -> sqlite3.Connectio
 
 def _reading_uri(path: Path) -> str:
     """Return the read-only URI that suits the database's current state. Raises like `open_reading`."""
-    if not path.is_file():
+    if not is_file(path):
         raise ArtifactRefused("no such file")
     path = path.resolve()  # journals are next to the real file, not next to a symlink
-    shared = Path(f"{path}-shm").exists()
+    shared = exists(Path(f"{path}-shm"))
     if _size(path, "-wal") and not shared:
         raise ArtifactRefused("it has a -wal but no -shm: publish it, which recovers it in a snapshot")
     at_rest = not shared and not _size(path, "-journal") and not _open_in_this_process(path)

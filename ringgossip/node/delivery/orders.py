@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from ringgossip._base.paths import exists
 from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import CHECKSUMS
@@ -130,10 +131,10 @@ class Orders:
     def _stands_in(self, files: DeliveryFolder, slot: Slot, original: Path, awaited: bool) -> bool:
         """Return whether the user's original makes a delivery unnecessary."""
         if original != self.real / slot.path:
-            return original.exists()
+            return exists(original)
         if files.owns(slot.path):
             return False  # A delivery has taken its path since.
-        return original.exists() or not awaited
+        return exists(original) or not awaited
 
     def _path_of(self, record: Record) -> Path | None:
         shown = self._engine.core.query.shared_copy(record.key)

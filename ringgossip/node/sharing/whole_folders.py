@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from posixpath import basename, dirname
 
+from ringgossip._base.paths import exists
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, is_step_folder, last_file
@@ -54,7 +55,7 @@ class FoundFolders:
         self._digests.pop(name, None)
 
     def _has_signs(self, name: str, real: Path) -> bool:
-        return name in self.stay_whole or (real / ORBAX_FILE).exists() or (real / FIRST_SHARD).exists()
+        return name in self.stay_whole or exists(real / ORBAX_FILE) or exists(real / FIRST_SHARD)
 
     def _is_in_pieces(self, name: str, real: Path) -> bool:
         is_delivered = self._is_delivered

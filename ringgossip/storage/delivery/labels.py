@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.log import log
+from ringgossip._base.paths import exists
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
@@ -174,7 +175,7 @@ def entry_of_copied_link(folder: Path, path: str, key: ArtifactKey, source: Path
         return None
     target = link.readlink()
     is_to_replica = str(target).endswith((f"/replicas/{key.text}", str(current_path(Path("/"), key))))
-    if not is_to_replica or (target != source and link.exists()):
+    if not is_to_replica or (target != source and exists(link)):
         return None
     return Entry(key, contents=(Content(target=str(target)),), signature=UNVERIFIED)
 

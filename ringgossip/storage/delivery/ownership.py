@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
+from ringgossip._base.paths import exists, is_dir
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, Files
 from ringgossip.storage.delivery.contents import has_content, is_partly_deleted, signature_at
 from ringgossip.storage.delivery.ledger import Ledger
@@ -161,8 +162,8 @@ class Ownership:
         """Return whether `path` has all that was delivered, or the user's file that stands in for it."""
         entry = self._ledger.entries.get(path)
         if entry is None or not entry.contents:
-            return (self._folder / path).exists()
-        return self.inspect(path).ours in entry.contents and (self._folder / path).exists()
+            return exists(self._folder / path)
+        return self.inspect(path).ours in entry.contents and exists(self._folder / path)
 
     def is_torn(self, path: str, signature: Signature | None) -> bool:
         """Return whether an append to this file seems to have been interrupted."""
@@ -197,7 +198,7 @@ class Ownership:
         """Return the ledger's paths at, above or below `path`."""
         entries = self._ledger.entries
         found = [other for other in (*reversed(_parents(path)), path) if other in entries]
-        if not found and (self._folder / path).is_dir():
+        if not found and is_dir(self._folder / path):
             found = [other for other in entries if other.startswith(f"{path}/")]
         return found
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from pathlib import Path
 
+from ringgossip._base.paths import exists
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.contents import additions, signature_at
 from ringgossip.storage.delivery.ledger import Ledger
@@ -65,4 +66,4 @@ class Recovery:
 
 def _has_delivered_file(folder: Path, entry: Entry) -> bool:
     files = (file for content in entry.contents for file in content.files or () if file.is_file)
-    return any((folder / file.path).exists() for file in files)
+    return any(exists(folder / file.path) for file in files)

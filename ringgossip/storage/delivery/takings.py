@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+from ringgossip._base.paths import exists
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.contents import signature_at
@@ -47,7 +48,7 @@ class Takings:
 
     def _was_deleted(self, path: str) -> bool:
         # No program has rotated its checkpoints if the folder itself is gone, or is another one.
-        if not self._folder.exists() or self._ownership.witnessed.get(path) != self._folder.stat().st_ino:
+        if not exists(self._folder) or self._ownership.witnessed.get(path) != self._folder.stat().st_ino:
             return False
         return self._ownership.owns(path) or not os.path.lexists(self._folder / path)
 

@@ -15,6 +15,7 @@ from typing import Final
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip._base.log import log
+from ringgossip._base.paths import is_dir
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.storage.files import sqlite_files
@@ -183,7 +184,7 @@ class Damage:
                 self._copies.old_folders.remove(place.path, place.listing, damaged=keep)
             elif os.path.lexists(place.path):
                 sqlite_files.remove_journals(self._copies.journals(record, place.path))
-                (self._copies.layout.set_aside if keep or place.path.is_dir() else remove)(place.path)
+                (self._copies.layout.set_aside if keep or is_dir(place.path) else remove)(place.path)
             with self._lock:
                 self._damaged.pop(record.key, None)
         self._copies.forget(record)

@@ -25,6 +25,7 @@ from typing import Final
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
+from ringgossip._base.paths import exists
 from ringgossip.content.record import ArtifactKey
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import remove, store_error
@@ -119,7 +120,7 @@ class Links:
         replica = self._layout.replica_path(*key)
         current = self._folder(key) / _CURRENT
         before = current.parent / current.readlink() if current.is_symlink() else None
-        if not replica.exists() or (before is not None and before != replica and _is_same(before, replica)):
+        if not exists(replica) or (before is not None and before != replica and _is_same(before, replica)):
             return
         # A folder inherits the setgid bit by itself, and systemd's `RestrictSUIDSGID` refuses to pass it.
         self._top.mkdir(mode=(self._layout.data / "replicas").stat().st_mode & 0o777, exist_ok=True)
@@ -134,7 +135,7 @@ class Links:
             self._replaced.get(key, {})[before] = monotonic()
 
     def _new_name(self, key: ArtifactKey, replica: Path) -> Path:
-        free = (name for name in self._names(key) if name.is_symlink() or not name.exists())
+        free = (name for name in self._names(key) if name.is_symlink() or not exists(name))
         name = next(free, self._folder(key) / token_hex(4) / replica.name)
         name.parent.mkdir(exist_ok=True)
         with self._keeping_ctimes(key):
@@ -210,7 +211,7 @@ class Links:
                 self.target(keys[folder])
                 continue
             with contextlib.suppress(OSError):  # After the index was lost, a replica may still be adopted.
-                if not (folder / _CURRENT).exists() or (folder / _CURRENT).stat().st_nlink == 1:
+                if not exists(folder / _CURRENT) or (folder / _CURRENT).stat().st_nlink == 1:
                     remove_all(folder)
 
 

@@ -16,6 +16,7 @@ from threading import Lock
 from typing import Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.paths import exists, is_dir
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import ArtifactKey
 from ringgossip.storage.files.disk import store_error
@@ -98,7 +99,7 @@ class OldFolders:
                 else:
                     self._delete(path, listing)
             link = path.with_name(path.name.rpartition("@")[0])
-            if link.is_symlink() and not link.exists():
+            if link.is_symlink() and not exists(link):
                 link.unlink()
         except OSError as problem:
             self._on_problem(str(store_error(problem, f"{path} cannot be deleted")))
@@ -119,7 +120,7 @@ class OldFolders:
     def rescue(self, top: Path, listing: Listing, known_as: Path | None = None) -> None:
         """Move everything below `top` that `listing` does not name to rescued/. Raises `OSError`."""
         known_as = known_as or top
-        foreign = list(_foreign(top, listing)) if top.is_dir() and not top.is_symlink() else []
+        foreign = list(_foreign(top, listing)) if is_dir(top) and not top.is_symlink() else []
         if not foreign:
             return
         first = self._layout.rescued / self._layout.shown(known_as).removeprefix("replicas/")
@@ -145,7 +146,7 @@ def _foreign(top: Path, listing: Listing) -> Iterator[str]:
         below = pending.pop()
         with os.scandir(top / below) as found:
             for one in found:
-                name, is_folder = below + one.name, one.is_dir(follow_symlinks=False)
+                name, is_folder = below + one.name, one.is_dir()
                 if name not in (folders if is_folder else leaves):
                     yield name
                 elif is_folder:

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
+from ringgossip._base.paths import exists
 from ringgossip.content.descent import deleted_between, deleted_share, descent, has_deleted_games_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.storage.holdings import Holdings
@@ -122,13 +123,13 @@ class ChangedReplicas:
         """Rename a file so that `paths` finds it, but not `_kept`: it is no reason to give up another."""
         stem = f"replicas-{changed.root.hex()[:16]}-{moved.name.removeprefix('replicas-')[-_MAX_NAME_CHARS:]}"
         paths = (moved.with_name(_kept_name(f"{stem}-{number}", changed)) for number in count())
-        moved.rename(next(path for path in paths if not path.exists()))
+        moved.rename(next(path for path in paths if not exists(path)))
 
     def _mark_as_last_copy(self, moved: Path, changed: Record) -> None:
         """Rename a file in damaged/ so that `last_copies` finds it. Raises `OSError`."""
         rest = moved.name.removeprefix("replicas-")
         marked = moved.with_name(f"replicas-{_file_id(changed)}@{changed.sequence}-{rest}")
-        if not marked.exists():
+        if not exists(marked):
             moved.rename(marked)
 
     def recent_loss(self) -> tuple[ArtifactKey, Verdict] | None:

@@ -25,6 +25,7 @@ from typing import Final
 
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, without
 from ringgossip._base.durable import sync_data, sync_file
+from ringgossip._base.paths import exists
 from ringgossip._base.text import bytes_text
 from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.descent import Descent, descent
@@ -271,7 +272,7 @@ def _redo(holdings: Holdings, record: Record, old: tables.HoldingRow) -> bool:
     """Apply the redo file if the replica has its mark; return whether the replica is now that version."""
     manifest, older = map(holdings.manifests.get, (record.root, old.record.root))
     path, redo = holdings.layout.found(old.path), holdings.layout.part(record.root)
-    if manifest is None or older is None or not redo.exists():
+    if manifest is None or older is None or not exists(redo):
         return False
     changed, step = without(full_set(manifest.chunk_count), _unchanged(manifest, older)), record.chunk_size
 

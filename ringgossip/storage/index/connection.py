@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final, Generic, TypeVar, cast
 
 from ringgossip._base.durable import SQLITE_FULL_SYNC
+from ringgossip._base.paths import exists
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.index.tables import LATER, SCHEMA
@@ -291,7 +292,7 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
     for statement in LATER:
         connection.execute(statement)
     suspect = _suspect(path)
-    suspected = suspect.exists()
+    suspected = exists(suspect)
     if suspected or path.stat().st_size <= _CHECK_UP_TO:
         found = str(connection.execute("PRAGMA quick_check(1)").fetchone()[0])
         if found != "ok":

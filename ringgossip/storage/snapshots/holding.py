@@ -34,6 +34,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.paths import exists
 from ringgossip._base.processes import command
 from ringgossip.storage.snapshots.locks import NO_CHECKPOINT, NO_RESET, is_index_live, try_lock, unlock
 from ringgossip.storage.snapshots.wal import CheckpointProgress, read_position, read_progress
@@ -207,7 +208,7 @@ def _wait_until_idle(path: Path, file: os.stat_result, parent: socket.socket, de
 
 def _is_wal_ours(path: Path, wal: os.stat_result, index: int) -> bool:
     """Return whether the WAL has only frames of the held file, which is no longer at `path`."""
-    if not path.exists():
+    if not exists(path):
         return True
     # A program that has opened the new file is still connected, or has deleted the WAL when it closed.
     return not is_index_live(index) and _is_at(Path(f"{path}-wal"), wal)

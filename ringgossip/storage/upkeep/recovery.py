@@ -11,6 +11,7 @@ from threading import Lock
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip._base.paths import exists, is_dir
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
@@ -90,7 +91,7 @@ def _finish_renames(holdings: Holdings) -> None:
     Only a complete, synced partial file is ever renamed there, and its inode identifies it.
     """
     for row in holdings.index.ask(tables.partials):
-        if holdings.layout.part(row.record.root).exists():
+        if exists(holdings.layout.part(row.record.root)):
             continue
         for held in _renamed_to(holdings, row):
 
@@ -296,7 +297,7 @@ def _signature_at(path: Path, listing: Listing | None = None, follow: bool = Fal
 def _is_there(holdings: Holdings, row: tables.PartialRow) -> bool:
     part = holdings.layout.part(row.record.root)
     found = _signature_at(part)
-    there = part.is_dir() if row.record.is_folder else found is not None and found.size == row.record.size
+    there = is_dir(part) if row.record.is_folder else found is not None and found.size == row.record.size
     return there and (chunk_count(row.record.size, row.record.chunk_size) + 7) // 8 == len(row.have)
 
 
@@ -323,7 +324,7 @@ def _clear_old_folders(holdings: Holdings) -> None:
 def _is_version_below(path: Path, name: str, newest: int) -> bool:
     before, _, sequence = path.name.rpartition("@")
     is_older = sequence.isdecimal() and int(sequence) < newest
-    return before == name and is_older and path.is_dir() and not path.is_symlink()
+    return before == name and is_older and is_dir(path) and not path.is_symlink()
 
 
 def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
