@@ -37,7 +37,6 @@ OWN_CLUSTER = (
     "README.md",
     "starting.md",
     "rsync.md",
-    "facade.md",
     "simulation.md",
 )  # These start A and B themselves.
 USER = 4242
