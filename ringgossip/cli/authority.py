@@ -26,26 +26,26 @@ if TYPE_CHECKING:
     from ringgossip.identity.tokens import Token
 
 
-def locate(place: Path | None, data: Path | None, output: Path | None = None) -> tuple[Path, Path | None]:
+def locate(path: Path | None, data: Path | None, output: Path | None = None) -> tuple[Path, Path | None]:
     """Return the authority's folder and the peer to use.
 
     `start` keeps the authority in its data folder. Either folder then names the authority, and that peer is
-    the default destination of an order. Without a `place`, it is the authority of the local peer.
+    the default destination of an order. Without a `path`, it is the authority of the local peer.
     """
     from ringgossip.identity.authority import AUTHORITY_KEY
 
-    if place is None:
+    if path is None:
         if (folder := data or local_data()) is None:
             raise UsageError(
                 "no peer has run on this machine, so there is no authority: run `ringgossip start` first, "
                 "or name the authority's folder, or the peer's with --data DIR"
             )
-        place = folder / AUTHORITY
-    elif (place / AUTHORITY / AUTHORITY_KEY).is_file() and not (place / AUTHORITY_KEY).is_file():
-        place /= AUTHORITY
-    home = place.absolute().parent
-    started = place.name == AUTHORITY and (home / CREDENTIALS).is_dir() and (home / "index.db").is_file()
-    return place, home if started and data is None and output is None else data
+        path = folder / AUTHORITY
+    elif (path / AUTHORITY / AUTHORITY_KEY).is_file() and not (path / AUTHORITY_KEY).is_file():
+        path /= AUTHORITY
+    home = path.absolute().parent
+    started = path.name == AUTHORITY and (home / CREDENTIALS).is_dir() and (home / "index.db").is_file()
+    return path, home if started and data is None and output is None else data
 
 
 def authority_and_subject(first: str | None, second: str | None) -> tuple[Path | None, str | None]:
@@ -399,11 +399,11 @@ def name_of_token(given: str) -> str:
 
 
 @click.command("rotate-keys")
-@click.argument("place", metavar="[DIR|FILE]", required=False, type=click.Path(path_type=Path))
+@click.argument("path", metavar="[DIR|FILE]", required=False, type=click.Path(path_type=Path))
 @order_option
 @data_option
 @json_option
-def rotate_keys_command(place: Path | None, output: Path | None, data: Path | None, as_json: bool) -> None:
+def rotate_keys_command(path: Path | None, output: Path | None, data: Path | None, as_json: bool) -> None:
     """Give all members a new gossip key, for example after revoking a node that knew the old one.
 
     DIR is the authority's folder, by default the local peer's. That peer forwards the key to all members.
@@ -415,24 +415,24 @@ def rotate_keys_command(place: Path | None, output: Path | None, data: Path | No
     """
     from ringgossip.identity.authority import keep_gossip_key, order_gossip_key
 
-    is_order = place is not None and not place.is_dir()
-    place, data = locate(place, data, output)
+    is_order = path is not None and not path.is_dir()
+    path, data = locate(path, data, output)
     if is_order:
-        packed = _read_key_order(place)
+        packed = _read_key_order(path)
         with local_client(data) as client:
             _print_rotation(client.new_gossip_key(packed), as_json)
         return
-    order = order_gossip_key(place)
+    order = order_gossip_key(path)
     if output is not None:
         if str(output) == "-":
             click.echo(order.packed.hex())
         else:
             write_output(output, f"{order.packed.hex()}\n".encode(), secret=True)
-        keep_gossip_key(place, order)
+        keep_gossip_key(path, order)
         return
     with local_client(data) as client:
         waits_for = client.new_gossip_key(order.packed)
-    keep_gossip_key(place, order)
+    keep_gossip_key(path, order)
     _print_rotation(waits_for, as_json)
 
 

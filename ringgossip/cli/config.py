@@ -14,7 +14,7 @@ from urllib.parse import unquote
 import click
 
 from ringgossip._base.paths import exists, is_dir
-from ringgossip.cli.last_run import with_last_flags
+from ringgossip.cli.last_start import with_last_flags
 from ringgossip.cli.options import beside_options, config_option, json_option, local_client
 from ringgossip.cli.output import emit, note, table
 from ringgossip.config import Knob, PeerConfig, knobs, load_config

@@ -85,7 +85,7 @@ def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> 
     mount, found = str(mount_of(folder)), ""
     for line in lines:
         before, _, after = line.partition(" - ")
-        place = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), before.split()[4])
-        if place == mount:
+        mount_point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), before.split()[4])
+        if mount_point == mount:
             found = after.split()[0]  # Keep the last match: a later mount hides earlier ones at that path.
     return found

@@ -21,7 +21,7 @@ from ringgossip._base.paths import exists, is_dir
 from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
 from ringgossip.cli.config import draft_of_new_node
 from ringgossip.cli.data_disk import LAYERS, check_data_disk, file_system_of
-from ringgossip.cli.last_run import with_last_flags
+from ringgossip.cli.last_start import with_last_flags
 from ringgossip.cli.options import beside_options, config_option, data_folder, json_option
 from ringgossip.cli.output import emit
 from ringgossip.cli.status import folders_text, problems_of
@@ -573,9 +573,9 @@ def _is_ours(seed: Address, config: PeerConfig) -> bool:
     if seed.port != config.listen.port:
         return False
     with contextlib.suppress(OSError, UnicodeError):
-        family, _, _, _, place = socket.getaddrinfo(seed.host, 0, type=socket.SOCK_STREAM)[0]
+        family, _, _, _, socket_address = socket.getaddrinfo(seed.host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.bind(place)  # Only an address of this machine can be bound.
+            probe.bind(socket_address)  # Only an address of this machine can be bound.
             return True
     return False
 

@@ -208,9 +208,9 @@ TARGETS = {
     "--config",
     "config",
     metavar="FILE",
-    help=f"The peer's configuration, for systemd. [default: {_USUAL_CONFIG}, or as in its last run]",
+    help=f"The peer's configuration, for systemd. [default: {_USUAL_CONFIG}, or as in its last start]",
 )
-@click.option("--data", metavar="DIR", help="The peer whose last run to repeat, for systemd.")
+@click.option("--data", metavar="DIR", help="The peer whose last start to repeat, for systemd.")
 @click.option(
     "--user", metavar="NAME", help="The user to run as, for systemd. [default: the last one, or you]"
 )
@@ -250,7 +250,7 @@ def export_command(
     """Print a file for deploying or monitoring peers.
 
     \b
-    systemd      a unit that repeats the peer's last run, with its flags
+    systemd      a unit that repeats the peer's last start, with its flags
     docker       a Dockerfile
     compose      a service for docker compose
     kubernetes   a StatefulSet with its Service and disruption budget
@@ -279,8 +279,8 @@ def export_command(
     }
     source = chosen.source or chosen.file
     text = source() if callable(source) else _filled(_KIT / source, words)
-    place = None if output is None else _write(output / chosen.file if output.is_dir() else output, text)
-    result = {"target": target, "file": chosen.file, "written": place, "text": text, "next": chosen.next}
+    written = None if output is None else _write(output / chosen.file if output.is_dir() else output, text)
+    result = {"target": target, "file": chosen.file, "written": written, "text": text, "next": chosen.next}
     if output is None or as_json:
         emit(result, as_json, lambda: text.rstrip("\n"), is_file=True)
     if target == "systemd" and (variables := _variables_left_behind(environment)):
@@ -291,11 +291,11 @@ def export_command(
     if not as_json:
         if file and not os.path.exists(file):  # noqa: PTH110 (never raises)
             note(f"warning: there is no {file} here: write it, or give the --data DIR of a peer that has run")
-        note(f"Next: {chosen.next}." if place is None else f"{place} is written. Next: {chosen.next}.")
+        note(f"Next: {chosen.next}." if written is None else f"{written} is written. Next: {chosen.next}.")
 
 
 def _peer_arguments(config: str | None, data: str | None, user: str | None) -> list[str]:
-    """Return the arguments that repeat the local peer's last run, or else run a peer from a file."""
+    """Return the arguments that repeat the local peer's last start, or else run a peer from a file."""
     from ringgossip.config.environment import existing_config, local_data
 
     file = Path(config).expanduser().absolute() if config else None

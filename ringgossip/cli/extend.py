@@ -41,13 +41,13 @@ def extend_command(
     from ringgossip.identity.authority import extend_token
     from ringgossip.identity.extension import claimed_by
 
-    place, token = authority_and_subject(first, second)
-    if place is None and expires is None and token is not None and _names_order(token):
+    path, token = authority_and_subject(first, second)
+    if path is None and expires is None and token is not None and _names_order(token):
         order = _read_order(Path(token))
     elif token is None or expires is None:
         raise UsageError("give the token and its new end: `ringgossip extend TOKEN --expires 30d`")
     else:
-        authority, data = locate(place, data, output)
+        authority, data = locate(path, data, output)
         order = extend_token(authority, name_of_token(token), duration(expires)).packed
     if output is None and (data := data or local_data()) is None:
         raise UsageError("the order has no destination: give a peer with --data DIR, or use -o FILE")

@@ -67,7 +67,7 @@ def _has_used(data: Path, folders: Set[Path]) -> bool:
 
 
 def _ran_without_sudo(data: Path) -> bool:
-    """Each run replaces `last_command`, so its owner is the user of the last run."""
+    """Each start replaces `last_command`, so its owner is the user of the last start."""
     with suppress(OSError):
         owner = (data / LAST_COMMAND).stat().st_uid
         return owner != 0 and str(owner) == os.environ.get("SUDO_UID")

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import printable_lines
-from ringgossip.cli import last_run
+from ringgossip.cli import last_start
 from ringgossip.cli.log_writer import LogWriter
 from ringgossip.cli.options import KINDS_HELP, beside_options, config_option, read_input
 from ringgossip.cli.output import note, print_json, say
@@ -159,7 +159,7 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
     def function(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[str], **options: Any) -> int:
         from ringgossip.cli.other_user import become_sudo_user, data_of_sudo_user
 
-        addresses = {key: options.pop(key) for key in last_run.ADDRESS_FLAGS}
+        addresses = {key: options.pop(key) for key in last_start.ADDRESS_FLAGS}
         keys = {key: options.pop(key) for key in ("exclude", "replace", "by_node")}
         entries = folder_flags(share, deliver, mirror, **keys)
         named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
@@ -381,19 +381,19 @@ def run(
 
     def opened(peer: "Peer") -> None:
         config = peer.config
-        if dropped := shlex.join(last_run.dropped_flags(config)):
-            text = f"the previous run had {dropped}, which this one lacks"
+        if dropped := shlex.join(last_start.dropped_flags(config)):
+            text = f"the previous start had {dropped}, which this one lacks"
             journal.tell(
                 f"{text}: to keep using these folders as before, restart with those flags", "warning"
             )
         given = dict(context.params)
         if config.origin("advertise") == EARLIER_RUN:
             given["advertise"] = ",".join(map(str, config.advertise))
-        words = last_run.command_of(str(context.command.name), given, flags, config.data)
-        if file := last_run.dropped_config(words, config.data):
-            text = f"the previous run read {file}, and this one runs without its settings"
+        words = last_start.command_of(str(context.command.name), given, flags, config.data)
+        if file := last_start.dropped_config(words, config.data):
+            text = f"the previous start read {file}, and this one lacks its settings"
             journal.tell(f"{text}: to keep them, restart with --config {file}", "warning")
-        last_run.record(config.data, last_run.keeping_folders(words, config))
+        last_start.record(config.data, last_start.with_earlier_folders(words, config))
         on_open(peer)
 
     try:
@@ -417,7 +417,7 @@ _FLUSH_TIMEOUT = 0.5  # seconds to wait at shutdown for a slow reader of the eve
 
 
 class _PeerRunner:
-    """One run of the peer, from loading the configuration to leaving the cluster."""
+    """The life of the peer, from loading the configuration to leaving the cluster."""
 
     def __init__(
         self,

@@ -31,7 +31,7 @@ _dry_run_option = click.option(
 
 
 @click.command("retire")
-@click.argument("place", metavar="[DIR|FILE]", required=False, type=click.Path(path_type=Path))
+@click.argument("path", metavar="[DIR|FILE]", required=False, type=click.Path(path_type=Path))
 @click.option("--node", metavar="NAME", help="The node to retire.")
 @click.option(
     "--gone-for", metavar="TIME", help="Retire all nodes that have been gone this long, such as 30d."
@@ -41,7 +41,7 @@ _dry_run_option = click.option(
 @data_option
 @json_option
 def retire_command(
-    place: Path | None,
+    path: Path | None,
     node: str | None,
     gone_for: str | None,
     output: Path | None,
@@ -61,17 +61,17 @@ def retire_command(
     """
     from ringgossip.identity.authority import retire
 
-    is_order = place is not None and not place.is_dir()
-    place, data = locate(place, data, output)
+    is_order = path is not None and not path.is_dir()
+    path, data = locate(path, data, output)
     if gone_for is not None:
         if node is not None or output is not None:
             raise UsageError("--gone-for asks the local peer for the nodes: use it without --node and -o")
-        _retire_gone(place, gone_for, dry_run, data, as_json)
+        _retire_gone(path, gone_for, dry_run, data, as_json)
         return
     if node is None and not is_order:
         raise UsageError("name the node to retire: add --node NAME, or --gone-for TIME")
     if node is None:
-        order = _read_retirement(place)
+        order = _read_retirement(path)
         if dry_run:
             _preview(order.name, order.generation, data, as_json)
         else:
@@ -79,8 +79,8 @@ def retire_command(
     elif dry_run:  # This needs no authority, so it works on any node.
         _preview(_node_of_host(node, data, may_be_alive=True), None, data, as_json)
     else:
-        node = _node_to_end(place, node, data, may_be_alive=False)
-        deliver(retire(place, node)[0], node, output, data, as_json)
+        node = _node_to_end(path, node, data, may_be_alive=False)
+        deliver(retire(path, node)[0], node, output, data, as_json)
 
 
 def _node_to_end(authority: Path, word: str, data: Path | None, *, may_be_alive: bool) -> str:
@@ -371,12 +371,12 @@ def revoke_command(
     from ringgossip.identity.authority import retire
     from ringgossip.identity.certificate import MAX_GENERATION, TOKEN_NAMES
 
-    place, name = authority_and_subject(first, second)
+    path, name = authority_and_subject(first, second)
     if name is None:
         raise UsageError("name the node or the token to revoke: `ringgossip members` lists the nodes")
-    if place is not None and place.is_file():
-        raise UsageError(f"{place} is a file: name the authority's folder, or leave it out")
-    authority, data = locate(place, data, output)
+    if path is not None and path.is_file():
+        raise UsageError(f"{path} is a file: name the authority's folder, or leave it out")
+    authority, data = locate(path, data, output)
     name = _node_to_end(authority, name_of_token(name), data, may_be_alive=True)
     order, generation = retire(authority, name, replaced=replaced)
     games = None if excepted is None else KeptGames(authority, name, generation, excepted)

@@ -1,7 +1,7 @@
 """The command `start`: `init`, `enroll`, `token` and `peer` in one, with no file to write.
 
 Everything is stored in the data folder: `authority/`, `credentials/` and `join.token`. Each appears whole or
-not at all, and a run creates what an interrupted one left out.
+not at all, and the next start creates what an interrupted one left out.
 """
 
 import ipaddress
@@ -94,10 +94,10 @@ def start_command(
 ) -> int:
     """Create a cluster on this machine, and run its first peer until SIGTERM or Ctrl-C.
 
-    The first run writes join.token into the data folder, and prints what to run on the other machines. Later
-    runs continue the same cluster, and any peer on that folder keeps the token valid. Of the flags, only
-    --advertise is remembered. --may and --reads are the rights of the machines that join, and are fixed in
-    the token.
+    The first start writes join.token into the data folder, and prints what to run on the other machines.
+    `ringgossip token` prints that token. Later starts continue the same cluster, and any peer on that folder
+    extends the token. Of the flags, only --advertise is remembered. --may and --reads are the rights of the
+    machines that join, and are fixed in the token.
     """
     rights = {
         name: read_rights(given, f"--{name}") for name, given in (("may", may), ("reads", reads)) if given

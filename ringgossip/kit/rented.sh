@@ -121,7 +121,7 @@ choose_data() {
     usual=/var/lib/ringgossip
     target="$(cd "$usual" 2> /dev/null && pwd -P)"
     of_user="${XDG_DATA_HOME:-${HOME:-}/.local/share}/ringgossip"
-    # Use a volume or an earlier run there, but not the link of a script that runs in another folder.
+    # Use a volume or an earlier node there, but not the symlink of a script that runs in another folder.
     if [ -w "$target" ] && [ "${target##*/}" != .ringgossip ]; then
         RINGGOSSIP_DATA="$target"
     elif [ ! -d .ringgossip ] && [ -O "$of_user" ] && grep -qsF "=$(pwd -P)/games" "$of_user/last_command"; then

@@ -15,7 +15,7 @@ import trio
 from waiting import TIMEOUT, until
 
 from ringgossip._base.locations import token_copy
-from ringgossip.cli import last_run, main
+from ringgossip.cli import last_start, main
 from ringgossip.cli.authority import authority_and_subject
 from ringgossip.cli.peer import folder_flags
 from ringgossip.client import Client
@@ -231,10 +231,10 @@ def test_flag_without_a_folder_that_it_applies_to_is_refused(line: str, capsys: 
 def test_recorded_command_has_the_flags_and_a_run_without_them_is_warned() -> None:
     data = first_node().data
     flags = folder_flags(["npz=n"], ["models=d"], **KEYS)
-    last_run.record(data, last_run.command_of("start", {"config_path": None}, flags, data))
+    last_start.record(data, last_start.command_of("start", {"config_path": None}, flags, data))
     config = load_config(None, flags=flags)
-    recalled = last_run.with_last_flags(load_config(None), None)
+    recalled = last_start.with_last_flags(load_config(None), None)
     assert (recalled.share, recalled.deliver) == (config.share, config.deliver)
-    assert last_run.dropped_flags(config) == []
+    assert last_start.dropped_flags(config) == []
     plain = load_config(None, flags=folder_flags(["npz=n"], ["models=d"]))
-    assert last_run.dropped_flags(plain) == ["--exclude", "wandb", "--replace", "--by-node"]
+    assert last_start.dropped_flags(plain) == ["--exclude", "wandb", "--replace", "--by-node"]

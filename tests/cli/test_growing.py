@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import ringgossip
-from ringgossip.cli import last_run, main, members
+from ringgossip.cli import last_start, main, members
 from ringgossip.config import load_config
 from ringgossip.errors import PeerGone
 from ringgossip.identity.authority import DAY, create_cluster, enroll
@@ -58,14 +58,14 @@ def test_connect_finds_the_data_folder_in_the_file(file: str, monkeypatch: pytes
 
 
 def test_first_machine_keeps_its_advertised_address_until_it_gets_another() -> None:
-    last_run.record(Path("a"), ["ringgossip", "start", "--advertise", "127.0.0.1:7001"])
+    last_start.record(Path("a"), ["ringgossip", "start", "--advertise", "127.0.0.1:7001"])
     assert load_config(None, data="a").advertise[0].port == 7001
     assert load_config(None, data="a", flags={"advertise": "127.0.0.1:7002"}).advertise[0].port == 7002
 
 
 def test_unit_repeats_the_flags_of_the_last_run(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     flags = ["--data", f"{tmp_path}/a", "--share", "models=/srv/my models"]
-    last_run.record(Path("a"), ["ringgossip", "start", *flags])
+    last_start.record(Path("a"), ["ringgossip", "start", *flags])
 
     def unit(*words: str) -> dict[str, str]:
         assert main(["export", "systemd", *words]) == 0

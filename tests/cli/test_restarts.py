@@ -14,7 +14,7 @@ import pytest
 from peer_configs import config as config
 from waiting import until_async
 
-from ringgossip.cli import data_disk, doctor, earlier_cluster, last_run, main, other_user, start
+from ringgossip.cli import data_disk, doctor, earlier_cluster, last_start, main, other_user, start
 from ringgossip.config import ShareFolder, load_config
 from ringgossip.identity.authority import create_cluster
 from ringgossip.identity.tokens import join, make_token
@@ -111,7 +111,7 @@ def joined(folder) -> list[str]:
     create_cluster(Path("authority"), "ringrift")
     join(make_token(Path("authority"), seeds=("127.0.0.1:1",)), Path("b/credentials"))
     words = ["ringgossip", "peer", "--data", "b", "--share", f"games={folder}"]
-    last_run.record(Path("b"), words)
+    last_start.record(Path("b"), words)
     return words
 
 
@@ -147,7 +147,7 @@ def codes(peer) -> set[str]:
 async def test_dropped_delivery_is_reported_once_it_misses_a_file(config, folder):
     trainer = config("alice")
     trainer.data.mkdir(parents=True, exist_ok=True)
-    last_run.record(trainer.data, ["ringgossip", "start", "--deliver", "games=in"])
+    last_start.record(trainer.data, ["ringgossip", "start", "--deliver", "games=in"])
     (folder / "a.jsonl").write_text("{}\n")
     async with open_peer(trainer) as alice:
         assert "delivery_incomplete" not in codes(alice)
@@ -165,7 +165,7 @@ async def test_new_cluster_is_reported_until_a_machine_joins(config):
 
 
 def test_run_without_folders_keeps_them_in_the_recorded_command(joined):
-    assert last_run.keeping_folders(joined[:4], load_config(None, data="b")) == joined
+    assert last_start.with_earlier_folders(joined[:4], load_config(None, data="b")) == joined
 
 
 @pytest.mark.parametrize("command", ["config show", "doctor", "status", "start"])
@@ -175,7 +175,7 @@ def test_command_names_the_folders_of_flags(joined, folder, command, capsys):
 
 
 def test_flags_that_the_running_peer_lacks_are_not_shown(joined):
-    assert last_run.with_last_flags(load_config(None, data="b"), {"folders": []}).share == ()
+    assert last_start.with_last_flags(load_config(None, data="b"), {"folders": []}).share == ()
 
 
 # --- a second cluster -----------------------------------------------------------------------------
@@ -195,7 +195,7 @@ def started(request, folder, monkeypatch) -> None:
     else:
         monkeypatch.setenv("RINGGOSSIP_DATA", "small")
         Path("small/join.token").touch()
-        last_run.record(Path("small"), ["ringgossip", "start", "--share", f"models={folder}"])
+        last_start.record(Path("small"), ["ringgossip", "start", "--share", f"models={folder}"])
     Path("node.yaml").write_text("data: large")
 
 
@@ -237,7 +237,7 @@ def test_doctor_names_the_data_flag_for_an_unsuitable_disk(
     monkeypatch.setattr(data_disk, "disk_use", lambda _: SimpleNamespace(free=free))
     for module in (data_disk, doctor):
         monkeypatch.setattr(module, "file_system_of", lambda path: "xfs" if path == folder else data_is_on)
-    [found] = doctor.check_data(last_run.with_last_flags(load_config(None, data="b"), None))
+    [found] = doctor.check_data(last_start.with_last_flags(load_config(None, data="b"), None))
     assert (f"--data {folder}/" in found.do) == warns
 
 
@@ -258,10 +258,10 @@ async def test_dropped_folder_of_models_counts_only_with_what_is_written_later(c
 
 
 def test_node_yaml_counts_as_dropped_only_while_it_exists(joined):
-    last_run.record(Path("b"), [*joined, "--config", "earlier.yaml"])
-    assert not last_run.dropped_config(joined, Path("b"))
+    last_start.record(Path("b"), [*joined, "--config", "earlier.yaml"])
+    assert not last_start.dropped_config(joined, Path("b"))
     Path("earlier.yaml").touch()
-    assert last_run.dropped_config(joined, Path("b")) == "earlier.yaml"
+    assert last_start.dropped_config(joined, Path("b")) == "earlier.yaml"
 
 
 @pytest.mark.parametrize(

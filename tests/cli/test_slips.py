@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from manual import REPOSITORY
 
-from ringgossip.cli import last_run, main, retire
+from ringgossip.cli import last_start, main, retire
 from ringgossip.config.environment import configured_data, existing_config
 from ringgossip.errors import ConfigError
 from ringgossip.identity.authority import create_cluster, enroll
@@ -87,7 +87,7 @@ def test_unit_for_another_user_repeats_that_users_last_run(tmp_path, monkeypatch
     monkeypatch.setattr("pwd.getpwnam", lambda _: SimpleNamespace(pw_dir=str(tmp_path)))
     data = tmp_path / ".local/share/ringgossip"
     data.mkdir(parents=True)
-    last_run.record(data, ["ringgossip", "peer", "--share", "games=/g"])
+    last_start.record(data, ["ringgossip", "peer", "--share", "games=/g"])
     assert main(["export", "systemd", "--user", "u"]) == 0
     assert " peer --share games=/g\n" in capsys.readouterr().out
 

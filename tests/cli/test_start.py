@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from waiting import TIMEOUT, until, until_async
 
-from ringgossip.cli import last_run, main, start
+from ringgossip.cli import last_start, main, start
 from ringgossip.cli.peer import Journal
 from ringgossip.client import Client
 from ringgossip.config import load_config
@@ -107,7 +107,7 @@ def test_first_and_second_run(capsys: Captured) -> None:
 
 def test_recorded_command_has_no_token() -> None:
     for token in ("ringgossip1_secret", "-", "@gone"):
-        words = last_run.command_of("join", {"token": token, "config_path": None}, {}, Path("/b"))
+        words = last_start.command_of("join", {"token": token, "config_path": None}, {}, Path("/b"))
         assert words == ["ringgossip", "peer", "--data", "/b"]
 
 

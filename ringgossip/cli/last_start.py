@@ -17,7 +17,7 @@ ADDRESS_FLAGS = ("listen", "advertise", "status")
 
 
 def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], data: Path) -> list[str]:
-    """Return a command that repeats this run from any folder. `given` are the parameters that click parsed.
+    """Return a command that repeats this start from any folder. `given` are the parameters that click parsed.
 
     It never contains a token: a node that has joined does not need one.
     """
@@ -59,7 +59,7 @@ def _words_of(flags: Sequence[FolderFlag]) -> list[str]:
 
 
 def dropped_flags(config: "PeerConfig") -> list[str]:
-    """Return the words of the previous run's folder flags that have no equivalent in `config`."""
+    """Return the words of the previous start's folder flags that have no equivalent in `config`."""
     from ringgossip.config.loading import has_folder
 
     folders: list[str] = []
@@ -84,13 +84,13 @@ def dropped_flags(config: "PeerConfig") -> list[str]:
 
 
 def dropped_config(words: list[str], data: Path) -> str:
-    """Return the previous run's node.yaml if it still exists, and this command reads none."""
+    """Return the previous start's node.yaml if it still exists, and this command reads none."""
     file = last_flag(data, "--config")
     return file if "--config" not in words and os.path.isfile(file) else ""  # noqa: PTH113 (never raises)
 
 
-def keeping_folders(words: list[str], config: "PeerConfig") -> list[str]:
-    """Add to a command without folder flags what gave the previous run its folders, for later advice."""
+def with_earlier_folders(words: list[str], config: "PeerConfig") -> list[str]:
+    """Add to a command without folder flags what gave the previous start its folders, for later advice."""
     if config.share or config.declares_shares or "--deliver" in words:
         return words
     if config.deliver:
