@@ -14,7 +14,7 @@ A base (`files/KIND/NODE/NAME@SEQUENCE/ROOT/NAME`) is an ordinary SQLite file. A
 `RGPATCH1`, the new size, and (offset, length, bytes) for the changed pages.
 
 The script checks the patches' checksums and SQLite's `quick_check`, but no signatures. What `publish`
-accepts is restored, with a warning. Games in a `.jsonl` file are restored the same way, without that check.
+accepts is restored, with a warning. Games in JSON Lines are restored the same way, without that check.
 """
 
 import gzip
@@ -95,7 +95,10 @@ def is_jsonl(base: Version) -> bool:
     if base.kind == "files":
         return True
     with base.path.open("rb") as file:
-        return base.path.suffix.lower() in (".jsonl", ".ndjson") and file.read(16) != SQLITE
+        start = file.read(4096)
+    if base.path.suffix.lower() in (".jsonl", ".ndjson"):
+        return not start.startswith(SQLITE)
+    return base.kind == "games" and start.lstrip(b"\xef\xbb\xbf \t\r\n")[:1] in (b"{", b"[")
 
 
 def restore(chain: "list[Version]", target: Path) -> "Version | None":
@@ -132,7 +135,7 @@ def check(path: Path) -> "tuple[str, bool]":
 
 
 def databases(found: "dict[str, list[Version]]") -> "Iterator[str]":
-    """Yield a line for each artifact that has a SQLite or `.jsonl` file as its base."""
+    """Yield a line for each artifact that has a SQLite database or JSON Lines as its base."""
     for name, each in sorted(found.items()):
         bases = [one for one in each if not one.parent]
         if bases:

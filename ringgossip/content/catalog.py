@@ -46,7 +46,15 @@ from ringgossip.content.chunks import hash_bytes, hash_tagged
 from ringgossip.content.cutoffs import Cutoffs
 from ringgossip.content.digest import ROOT_WIRE_BYTES, Digest
 from ringgossip.content.order import precedence
-from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, ArtifactKey, Record, signer_problem
+from ringgossip.content.record import (
+    EPOCH,
+    MAX_SEQUENCE,
+    MAX_STAMP,
+    ArtifactKey,
+    Record,
+    is_jsonl_name,
+    signer_problem,
+)
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import allows
@@ -184,7 +192,7 @@ class Catalog:
         """Return the set that an admitted record belongs to."""
         if record.is_folder:
             return folders_of(record.kind)
-        if record.is_jsonl:
+        if is_jsonl_name(record.kind, record.name) and EPOCH in record.metadata:  # as 0.6.0 sorts them
             return JSONL_GAMES if record.name.endswith(".jsonl") else NDJSON_GAMES
         signer = self._certificates.get(record.signer)
         return JOINED.get(record.kind, record.kind) if signer and signer.grant is not None else record.kind

@@ -391,8 +391,7 @@ class Record:
     @property
     def is_jsonl(self) -> bool:
         """Whether it has games as JSON Lines (`content/kinds/jsonl.py`), and is no database."""
-        # The name is not enough: older releases publish databases under any name.
-        return is_jsonl_name(self.kind, self.name) and JSONL_EPOCH in self.metadata
+        return is_jsonl_metadata(self.kind, self.metadata)
 
     @property
     def packed(self) -> bytes:
@@ -401,8 +400,13 @@ class Record:
         return packed
 
 
+def is_jsonl_metadata(kind: str, metadata: Mapping[str, Scalar]) -> bool:
+    """Return whether a version is JSON Lines. Their epoch is a text, and that of a database is a number."""
+    return kind == "games" and isinstance(metadata.get(JSONL_EPOCH), str)
+
+
 def is_jsonl_name(kind: str, name: str) -> bool:
-    """Return whether a file of this kind and name is published as JSON Lines."""
+    """Return whether a name announces JSON Lines. Peers of 0.6.0 go by that, and not by the content."""
     return kind == "games" and name.lower().endswith((".jsonl", ".ndjson"))
 
 

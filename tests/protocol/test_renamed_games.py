@@ -58,6 +58,6 @@ def test_other_names_are_compared_only_around_a_nodes_end():
 
 def test_renamed_file_is_told_from_others_with_its_mtime():
     record = Origin().record(manifest_of(1), "old.jsonl", metadata={EPOCH: "x"}, life=Life(modified_ns=5))
-    extra_bytes = {"a.db": 0, "b.jsonl": 9, "c.jsonl": 0, "d.jsonl": -1}
+    extra_bytes = {"b.jsonl": 9, "c.jsonl.1": 0, "d.jsonl": -1}
     files = {name: Signature(record.size + extra, 5, 5, 1) for name, extra in extra_bytes.items()}
-    assert likely_file(record, files) == "c.jsonl"
+    assert likely_file(record, files) == "c.jsonl.1"

@@ -30,7 +30,7 @@ from tests.search.databases import READERS
 from tests.search.drawing import draw
 from tests.search.history import Finding
 from tests.search.playing import Play
-from tests.search.programs import ACCIDENTS
+from tests.search.programs import ACCIDENTS, ROTATIONS
 from tests.search.steps import Steps
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
@@ -68,6 +68,7 @@ SITUATIONS = (
     "writer stayed connected",
     "writer died in a transaction",
     "games deleted",
+    *(f"games rotated by {how}" for how in ROTATIONS),
     "replica lost deleted games",
     "machine replaced",
     "disk restored",

@@ -4,11 +4,12 @@ from random import Random
 
 from ringgossip.simulation.explore.drawing import MODEL, Data
 from tests.search.databases import READERS
-from tests.search.programs import ACCIDENTS, WAYS
+from tests.search.programs import ACCIDENTS, ROTATIONS, WAYS
 
 TRAINER = {"command": "start", "share": [{"kind": "models", "mirror": True}], "deliver": [{"kind": "games"}]}
 PLAYER = {"command": "join", "share": [{"kind": "games"}], "deliver": [{"kind": "models"}]}
 DATABASE = {"kind": "games", "name": "one.db"}
+LINES = {"kind": "games", "name": "two.jsonl"}
 _SIZES = (
     200_000,
     1_400_000,
@@ -123,6 +124,16 @@ class _Fleet:
         for when in self._choice(((at,), (_END + 12,), (at, _END + 12))):
             self._step("rename", when, name, **DATABASE, to=f"until-{when:.0f}-{DATABASE['name']}")
 
+    def _lines_are_rotated(self, at: float) -> None:
+        name, how = self._player(), self._choice(ROTATIONS)
+        for _ in range(self._choice((1, 2, 4))):
+            self._step("save", at, name, **LINES, games=2)
+            at += self._choice((0.1, 1, 6))
+            self._step("rotate", at, name, **LINES, games=1, how=how)
+            at += self._choice((0.1, 3))
+        if self._chance(0.5):
+            self._step("save", at, name, **LINES, games=2)
+
     def _writer_dies(self, at: float) -> None:
         name = self._player()
         self._step("save", at, name, **self._writers[name], how="and died")
@@ -188,6 +199,8 @@ class _Fleet:
             self._window_rolls(self._random.uniform(12, _END - 5))
         if self._chance(0.25):
             self._step("move_out", _END + 14, "b", **self._writers["b"], delete=self._chance(0.5))
+        if self._chance(0.4):
+            self._lines_are_rotated(self._random.uniform(5, _END - 10))
         peers = [{"name": "a"} | TRAINER, *({"name": name} | PLAYER for name in self._writers)]
         self._steps.sort(key=lambda step: [keys["at"] for keys in step.values()])
         return {"peers": peers, "workload": self._steps, "faults": []}

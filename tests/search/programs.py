@@ -26,6 +26,7 @@ INDEX = "model.bin.index.json"
 TAG = f"{POINTER}_tag"  # It holds only a checkpoint's name, and is saved with that.
 RESULT = "eval.json"  # what a reader adds to a folder
 WAYS = ("at once", "slowly", "by rename")
+ROTATIONS = ("renaming", "truncating")
 ACCIDENTS = ("and died", "until Ctrl-C")  # After Ctrl-C, `torch.save` still closes its archive properly.
 REPORT = "report.zip"  # of the kind `files`, but rewritten as a whole
 SIDECAR = ".sha256"
@@ -115,6 +116,20 @@ class Programs:
         save = f"{self._machine} {trio.current_time()}\n"
         for path, size in zip(paths, (200, keys["size"]), strict=True):
             await self._write(path, save.encode() + Random(save + path.name).randbytes(size), "at once")
+
+    async def rotate(self, path: Path, how: str) -> None:
+        """Shift the numbered files up, as logrotate does, and make the first of them from `path`."""
+        for number in sorted(
+            (int(old.suffix[1:]) for old in path.parent.glob(f"{path.name}.*")), reverse=True
+        ):
+            Path(f"{path}.{number}").rename(f"{path}.{number + 1}")
+        if how == "renaming":
+            path.rename(f"{path}.1")
+        else:
+            await next_tick()
+            touch(Path(shutil.copyfile(path, f"{path}.1")))
+        path.write_bytes(b"")
+        touch(path)
 
     async def tag(self, checkpoint: Path) -> None:
         """Name the newest checkpoint, as DeepSpeed does."""

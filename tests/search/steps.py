@@ -242,6 +242,15 @@ class Steps:
                 path.rename(target)
 
     @_program
+    async def rotate(self, machine: Machine, keys: Data) -> None:
+        """Add `games` to JSON Lines, and at once make `NAME.1` of them, by `renaming` or `truncating`."""
+        path = _path(machine, keys)
+        await machine.programs.save(path, {"games": keys["games"]})
+        self._note_names(machine)
+        self._reached[f"games rotated by {keys['how']}"] += 1
+        await machine.programs.rotate(path, keys["how"])
+
+    @_program
     async def evaluate(self, machine: Machine, keys: Data) -> None:
         """Add a file to each old checkpoint folder, and to each delivered one."""
         for checkpoint in filter(Path.is_dir, machine.programs.checkpoints()[:-1]):

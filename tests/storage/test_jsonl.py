@@ -76,7 +76,7 @@ def test_only_complete_lines_are_published(author: Author) -> None:
     assert second.metadata == first.metadata | {"games_total": 2}
 
 
-@pytest.mark.parametrize("start", [b"\x1f\x8b\x08", b"SQLite format 3\0", b"binary\0\n"])
+@pytest.mark.parametrize("start", [b"\x1f\x8b\x08", b"binary\0\n"])
 def test_other_formats_are_refused(author: Author, start: bytes) -> None:
     author.append(start + games(1))
     with pytest.raises(ArtifactRefused, match="so it is not JSON Lines"):
@@ -252,9 +252,33 @@ def test_blank_lines_are_not_counted_wherever_a_chunk_ends(cut: int) -> None:
         (b"\x1f\x8b\x08", "compressed with gzip"),
         (b'[\n  {\n    "id": 1', "pretty-printed"),
         (b'{"id": 1,\n "moves": []}', "pretty-printed"),
-        (b'{"id": 1}\n', "suffix .jsonl"),
         (b"anything", "not an SQLite database"),
     ],
 )
 def test_refusal_names_the_form_of_the_games(start: bytes, cause: str) -> None:
     assert cause in why_not_database(start)
+
+
+@pytest.mark.parametrize(
+    "start", [b"", b"[1]\n", b"pygame 2.5\n", b"\xef\xbb\xbf", bytes(CHUNK + 9)], ids=len
+)
+def test_lines_are_published_under_any_name(author: Author, start: bytes) -> None:
+    author.path = author.path.with_name("games.jsonl.1")
+    author.append(start + games(2))
+    record = author.publish()
+    assert record.is_jsonl and read_all(author.store, record).endswith(games(2))
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"[12:00:01] worker started\n" * 9, "is not an SQLite database"),
+        (b'{\n  "board": "hex8"\n}\n', "is pretty-printed JSON"),
+        (b"\x1f\x8b\x08" + bytes(200), "is compressed with gzip"),
+    ],
+)
+def test_file_without_a_game_is_refused_under_another_name(author: Author, data: bytes, reason: str) -> None:
+    author.path = author.path.with_name("worker.out")
+    author.append(data)
+    with pytest.raises(ArtifactRefused, match=reason):
+        author.publish()

@@ -4,17 +4,22 @@ A version is the file up to its last complete line. Its metadata has an *epoch*,
 as each version begins with all bytes of the one before, and changes when the file is truncated, replaced or
 rewritten. Holders then keep the previous version, because its games may be in no other.
 
+The content decides whether a file of games is JSON Lines, so `selfplay.jsonl.1` is too.
+
 A version begins with the first game. Before that, the file may have a banner, the rest of a cut line, or the
 zeros that a truncation leaves under a writer which does not append.
 """
 
 import codecs
 import json
+import os
 import re
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip.content.kinds import open_steady
 from ringgossip.errors import ArtifactRefused, OperationFailed
 
@@ -23,6 +28,8 @@ _COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"BZh": 
 # A first line that only opens a value, or that breaks off before an indented one.
 _SPREAD: Final = re.compile(rb"[\[{ ]+\r?\n|[^\n]*[\[{,] *\r?\n[ \t]")
 _START_BYTES: Final = 4096
+_MAX_PREAMBLE: Final = 4 << 20  # The first game must end within this many bytes after any zeros.
+_SQLITE: Final = b"SQLite format 3\0"
 _BLOCK_BYTES: Final = 1 << 16  # Small, because most files that are compared differ in their first line.
 
 
@@ -54,11 +61,46 @@ def first_game(text: bytes) -> int | None:
 
 
 def why_not_database(start: bytes) -> str:
-    """Return why a file that has neither SQLite's header nor the name of JSON Lines is refused."""
-    if check_start(start) and not start.startswith(tuple(_COMPRESSED)):
-        return "is not an SQLite database, or is encrypted"
-    remedy = "give it the suffix .jsonl or .ndjson; rotate to games.1.jsonl, not games.jsonl.1"
-    return why_not_lines(start) or f"looks like JSON Lines, but is not named so: {remedy}"
+    """Return why a file is refused that has neither SQLite's header nor a game in a line."""
+    is_explained = check_start(start) is None or start.startswith(tuple(_COMPRESSED))
+    return (is_explained and why_not_lines(start)) or "is not an SQLite database, or is encrypted"
+
+
+def is_lines(path: Path) -> bool:
+    """Return whether a file has JSON Lines. Closing it drops the POSIX locks that this process has on it."""
+    with suppress(OSError):  # The snapshot reports the error.
+        if path.is_file():
+            with open_fd(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY) as fd:
+                return os.pread(fd, len(_SQLITE), 0) != _SQLITE and _has_game(fd)
+    return False
+
+
+def _has_game(fd: int) -> bool:
+    """A bracket alone shows nothing: many logs begin with a time in brackets."""
+    start = find_start(fd)
+    first = os.pread(fd, _START_BYTES, start).removeprefix(codecs.BOM_UTF8).lstrip()
+    if first.startswith((b'{"', b"[{", b"[[")):
+        return True  # The first game may have any length.
+    text = os.pread(fd, _MAX_PREAMBLE, start).removeprefix(codecs.BOM_UTF8).lstrip()
+    return is_whole_value(text.partition(b"\n")[0])
+
+
+def find_start(fd: int) -> int:
+    """Return the offset at which a version of this file begins. Raises `OSError`."""
+    zeros = _leading_zeros(fd)
+    first = os.pread(fd, _BLOCK_BYTES, zeros)
+    if check_start(first) is None:
+        return zeros
+    return zeros + (first_game(first) or first_game(os.pread(fd, _MAX_PREAMBLE, zeros)) or 0)
+
+
+def _leading_zeros(fd: int) -> int:
+    count = 0
+    with suppress(OSError):
+        count = os.lseek(fd, 0, os.SEEK_DATA)
+    while (block := os.pread(fd, _BLOCK_BYTES, count)).startswith(b"\0"):
+        count += len(block) - len(block.lstrip(b"\0"))
+    return count
 
 
 def count_games(text: bytes, in_game: bool) -> tuple[int, bool]:

@@ -24,6 +24,7 @@ import trio
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
+from ringgossip.content.metadata import check_artifact_name
 from ringgossip.errors import ArtifactRefused
 from ringgossip.node.sharing.attempts import Attempts
 from ringgossip.node.sharing.held import Held, inode_at
@@ -165,7 +166,8 @@ class Departures:
         if not path.is_relative_to(top):
             return False
         name = str(path.relative_to(top))
-        return self._selection.matches(name) and not self._selection.ignores_any(name)
+        is_selected = self._selection.matches(name) and not self._selection.ignores_any(name)
+        return is_selected and not check_artifact_name(name)
 
     def _departure(self, name: str, file: _File) -> _Departure:
         departure = _Departure(name, file.state(), file.done, file.inode)

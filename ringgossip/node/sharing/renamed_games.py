@@ -2,7 +2,8 @@
 
 Programs write their last games just before the rename, so only the inode is the same, and a new file often
 gets the inode of a deleted one. The inode therefore only names a candidate, which `same_games.py` verifies.
-Once a node that stays holds the new name, the old name
+A rotation may also copy JSON Lines and then truncate them, as logrotate's `copytruncate` does. The candidate
+is then the next file that is long enough. Once a node that stays holds the new name, the old name
 
 - is withdrawn, if the new name has every game that it ever stood for;
 - else stays listed, so that its earlier files keep their copies, and is marked as renamed. That ends only
@@ -12,7 +13,7 @@ If the comparison leaves a doubt, both names are delivered, and `status` warns.
 """
 
 import shlex
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -65,7 +66,13 @@ class RenamedGames:
         self._following: set[str] = set()
         self._comparing = trio.Lock()
 
-    async def scanned(self, found: Mapping[str, Signature], workers: Workers, nursery: trio.Nursery) -> None:
+    async def scanned(
+        self,
+        found: Mapping[str, Signature],
+        refused: Collection[str],
+        workers: Workers,
+        nursery: trio.Nursery,
+    ) -> None:
         """Process a scan, before its files are published."""
         before = self._found
         # The signature of a database with a WAL has no real inode.
@@ -76,9 +83,21 @@ class RenamedGames:
             await self._note_renames_before_start(found, inodes, workers)
         self._found = found
         self._renames.scanned(found, inodes)
+        self._follow_copies(found, refused)
         for old in sorted(self._renames.pending.keys() - self._following):
             self._following.add(old)
             nursery.start_soon(self._follow, old)
+
+    def _follow_copies(self, found: Mapping[str, Signature], refused: Collection[str]) -> None:
+        for old in self._renames.without_successor():
+            record = None if old in found else self._records.listed(old)
+            if record is None or not record.is_jsonl or record.life.has_offloaded_games:
+                continue
+            if copy := likely_file(record, {name: found[name] for name in found if name not in refused}):
+                self._renames.copied(old, copy)
+        for old, new in list(self._renames.pending.items()):
+            if new in refused and (record := self._records.listed(old)) and record.is_jsonl:
+                self._renames.forget(old)  # It was compressed, or the guess was wrong.
 
     async def flush(self, scan_now: Callable[[], None]) -> None:
         """Wait briefly until the old names have ended. A job often renames its file just before it stops."""
@@ -124,7 +143,7 @@ class RenamedGames:
     def _has_left_folder(self, name: str) -> bool:
         path = str(self._share.folder.absolute() / name)
         with suppress(StoreError):
-            return self._engine.store.source_of(self._share.kind, name) == path and is_missing(path)
+            return self._engine.store.source_of(self._share.kind, name) == path and _is_missing_or_empty(path)
         return False
 
     async def _follow(self, old: str) -> None:
@@ -144,7 +163,7 @@ class RenamedGames:
             return True
         if after is None or after.life.renamed:
             return False
-        if after.life.published_at < before.life.published_at:
+        if after.life.published_at < before.life.published_at and after.root != before.root:
             # Either `before` is of the next file already, or `after` of the file which the rename replaced.
             return self._is_reused(old) and before.life.modified_ns > self._found[new].mtime
         match verdict := await self._verify(before, after):
@@ -198,6 +217,12 @@ class RenamedGames:
         job = partial(compare, before, after, folder=self._share.folder, store=engine.store, stop=stop)
         async with self._comparing:
             return await engine.pools.copiers.call(job)
+
+
+def _is_missing_or_empty(path: str) -> bool:
+    with suppress(OSError):
+        return not Path(path).stat().st_size
+    return is_missing(path)
 
 
 def _inodes(folder: Path, names: Iterable[str]) -> dict[str, int]:

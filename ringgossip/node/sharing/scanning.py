@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
-from ringgossip.content.record import is_jsonl_name
 from ringgossip.filters import Globs
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection
@@ -152,9 +151,7 @@ def _alias(share: ShareFolder, selection: Selection, top: Path, link: str) -> It
     target = os.path.relpath(os.path.realpath(top / link), top)
     if share.as_ or not selection.matches(target) or selection.ignores_any(target):
         return
-    if not check_artifact_name(target) and is_jsonl_name(share.kind, target) == is_jsonl_name(
-        share.kind, link
-    ):
+    if not check_artifact_name(target):
         yield link, target
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import position
-from ringgossip.content.record import EPOCH, Life, Record, is_jsonl_name, without_epoch
+from ringgossip.content.record import EPOCH, Life, Record, is_jsonl_metadata, without_epoch
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.cluster_clock import MAX_SKEW
@@ -131,7 +131,7 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
     metadata = without_epoch(draft.metadata)
     before = None if known is None else known.metadata.get(EPOCH)
     is_new = known is not None and (draft.begun_again or (is_source_gone and known.root != draft.root))
-    if is_jsonl_name(draft.kind, draft.name):
+    if is_jsonl_metadata(draft.kind, draft.metadata):
         # The store names the epochs of JSON Lines. A restored one continues an epoch whose end it has lost.
         stem = str(draft.metadata.get(EPOCH)).partition("+")[0]
         if before is None:
@@ -139,7 +139,8 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
         is_other_file = str(before).partition("+")[0] != stem
         metadata[EPOCH] = f"{stem}+{sequence}" if is_new or is_other_file else before
     elif is_new or before is not None:
-        metadata[EPOCH] = sequence if is_new else before
+        follows_lines = isinstance(before, str)
+        metadata[EPOCH] = sequence if is_new or follows_lines else before
     return replace(draft, metadata=metadata)
 
 

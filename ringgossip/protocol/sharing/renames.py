@@ -10,7 +10,7 @@ from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.descent import descent
-from ringgossip.content.record import Record, is_jsonl_name
+from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.drafts import has_earlier_epoch
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
@@ -57,6 +57,7 @@ class Renames:
     def forget(self, name: str) -> None:
         """Stop following an old name."""
         del self._old[name]
+        self.pending.pop(name, None)
 
 
 # --- files of games -------------------------------------------------------------------------------
@@ -76,6 +77,16 @@ class InodeRenames(Renames):
     def had_inode(self, name: str, inode: int) -> None:
         """Note the inode that a name had before the next scan."""
         self._files[name] = Signature(0, 0, 0, inode)
+
+    def without_successor(self) -> list[str]:
+        """Return the old names whose files the last scan has not found under another name."""
+        return [name for name in self._old if name not in self.pending]
+
+    def copied(self, old: str, new: str) -> None:
+        """Follow a file in place of one that was truncated or deleted, because it may be a copy of that."""
+        if new in self._files:
+            self.disappeared(old, self._files[new])
+            self.pending[old] = new
 
     def scanned(self, names: Collection[str], inodes: Mapping[str, int]) -> None:
         """Process a scan that found `names`. `inodes` has those that are new, or may have been replaced."""
@@ -100,7 +111,7 @@ def likely_file(record: Record, files: Mapping[str, Signature]) -> str | None:
     possible = (
         (file.mtime, abs(file.size - record.size), name)
         for name, file in files.items()
-        if is_jsonl_name(record.kind, name) == record.is_jsonl and file.mtime >= record.life.modified_ns
+        if file.mtime >= record.life.modified_ns
         if file.size >= record.size or not record.is_jsonl  # A database may have pages in its WAL.
     )
     return min(possible, default=(None,))[-1]  # Later files were begun after it.

@@ -33,7 +33,14 @@ from ringgossip.content.kinds.folders import inspect_folder
 from ringgossip.content.kinds.games import count_games, inspection_of, open_reading, size_with_wal
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.metadata import is_folder_name, require_artifact_name, with_facts
-from ringgossip.content.record import FILE_EPOCH, Record, Scalar, is_jsonl_name
+from ringgossip.content.record import (
+    FILE_EPOCH,
+    Record,
+    Scalar,
+    is_jsonl_metadata,
+    is_jsonl_name,
+    without_epoch,
+)
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, PassNotDue, Reading, Unfinished
@@ -179,7 +186,7 @@ class Publishing:
         try:
             if is_folder_name(name):
                 taken = self._folder(rules, path, progress, inside)
-            elif self._needs_snapshot(rules, path, name):
+            elif self._needs_snapshot(rules, path, name, reading):
                 taken = self._snapshot(rules, path, name, progress, inside, recycle, reading)
             elif rules.live:
                 taken = self._jsonl(rules, path, name, progress, inside, recycle, reading)
@@ -194,6 +201,8 @@ class Publishing:
         for waiting in displaced:
             self._release(waiting.place)
         place = taken.place
+        # A caller may pass on the metadata of JSON Lines, whose epoch would make a database look like them.
+        stated = without_epoch(metadata) if is_jsonl_metadata(kind, metadata) else metadata
         files = tuple(_times_and_sizes(path, reading, place, taken.evidence is Evidence.SNAPSHOT))
         return Prepared(
             kind=kind,
@@ -201,7 +210,7 @@ class Publishing:
             size=place.size,
             chunk_size=place.chunk_size,
             root=place.root,
-            metadata=with_facts(metadata, taken.row.facts),
+            metadata=with_facts(stated, taken.row.facts),
             source=str(path),
             warnings=(*taken.row.warnings, *_stall_note(taken.writer_stall)),
             read=not taken.known,
@@ -257,10 +266,10 @@ class Publishing:
                 displaced.append(self._waiting.popitem(last=False)[1])
         return displaced
 
-    def _needs_snapshot(self, rules: Kind, path: Path, name: str) -> bool:
+    def _needs_snapshot(self, rules: Kind, path: Path, name: str, reading: Reading) -> bool:
         """Return whether a file is read as an SQLite database, instead of byte by byte."""
         if rules.has_games:
-            return not is_jsonl_name(rules.name, name)
+            return not self._is_lines(rules, Path(reading.moved_to or path), name)
         if not is_database_file(path):
             return False
         found = Signature.of(path.stat())
@@ -268,6 +277,12 @@ class Publishing:
             return True
         # Without a WAL, the bytes of a finished file are whole, and may have been published or checksummed.
         return rules.live and not self._known(rules, path, found.pack())
+
+    def _is_lines(self, rules: Kind, path: Path, name: str) -> bool:
+        """The content decides. The name only chooses who reads it, and the message if it is neither."""
+        if is_jsonl_name(rules.name, name):  # A player without databases needs no helper process.
+            return not is_database_file(path)
+        return rules.name == "games" and self.live.helper.is_lines(path)
 
     def discard(self, prepared: Prepared) -> None:
         """Release a prepared source that will not be signed."""
@@ -665,7 +680,7 @@ class Publishing:
         holdings = self.holdings
         if (stored := holdings.index.read(partial(tables.sample, record=record))) is not None:
             return stored
-        if record.metadata.get("games_total") == 0:
+        if record.metadata.get("games_total") == 0 or record.is_jsonl:
             return b""
         for place in holdings.table.places(record.root):
             # A delta cannot be opened. Its base is an earlier version with mostly the same pages.

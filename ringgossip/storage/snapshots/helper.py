@@ -237,6 +237,10 @@ class SnapshotHelper:
         """
         return self._ask({"operation": "fingerprint", "source": str(source.absolute())}, None)[1]
 
+    def is_lines(self, source: Path) -> bool:
+        """Return whether a file of games is JSON Lines. Unlike a read in this process, it drops no lock."""
+        return bool(self._ask({"operation": "format", "source": str(source.absolute())}, None)[0]["is_lines"])
+
     def _holds(self, source: Path) -> bool:
         return source in self.held and os.path.realpath(source) not in map(os.path.realpath, self._released)
 

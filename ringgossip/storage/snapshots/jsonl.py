@@ -8,7 +8,6 @@ chunk that is copied is hashed, so a snapshot always matches its manifest.
 
 import os
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,9 +18,8 @@ from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.kinds.jsonl import (
     SKIPPED_BYTES,
-    check_start,
     count_games,
-    first_game,
+    find_start,
     is_whole_value,
     why_not_lines,
 )
@@ -37,7 +35,6 @@ from ringgossip.storage.snapshots.helper import SnapshotTaken
 _SAMPLE: Final = 8  # chunks, evenly spread
 _ARCHIVES: Final = (b"PK\3\4", b"PAR1")  # Zip and Parquet files cannot be read without their ends.
 _READ_ALL_NS: Final = 3600 * 10**9
-_MAX_PREAMBLE: Final = 4 << 20  # The first game must end within this many bytes after any zeros.
 _MAX_PARSED: Final = 32 << 20  # A longer last line is complete only with its newline.
 
 
@@ -236,20 +233,7 @@ class JsonlSource(GrowingSource):
     _EPOCH = JSONL_EPOCH
 
     def _find_start(self) -> int:
-        zeros = self._leading_zeros()
-        first = os.pread(self._fd, self._chunk_size, zeros)
-        if check_start(first) is None:
-            return zeros
-        banner = first_game(first) or first_game(os.pread(self._fd, _MAX_PREAMBLE, zeros))
-        return zeros + (banner or 0)
-
-    def _leading_zeros(self) -> int:
-        count = 0
-        with suppress(OSError):
-            count = os.lseek(self._fd, 0, os.SEEK_DATA)
-        while (block := os.pread(self._fd, self._chunk_size, count)).startswith(b"\0"):
-            count += len(block) - len(block.lstrip(b"\0"))
-        return count
+        return find_start(self._fd)
 
     def _end(self) -> int:
         size = end = max(0, self._signature.size - self._start)

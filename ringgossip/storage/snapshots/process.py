@@ -35,6 +35,7 @@ from ringgossip.content.kinds.games import (
     size_with_wal,
     uri_of,
 )
+from ringgossip.content.kinds.jsonl import is_lines
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.files.disk import NoRoom, free_bytes, read_at, store_error, sync_data
@@ -316,6 +317,11 @@ def take_fingerprint(source: str) -> Answer:
     return {}, fingerprint(real_path(Path(source)))
 
 
+def find_format(source: str) -> Answer:
+    """Return whether a file of games is JSON Lines."""
+    return {"is_lines": is_lines(Path(source))}, b""
+
+
 def sample_copy(source: str) -> Answer:
     """Return a sample of the games in one of our own full copies."""
     with _open(Path(source)) as database:
@@ -344,6 +350,7 @@ def release_hold(source: str) -> Answer:
 OPERATIONS: dict[str, Callable[..., Answer]] = {
     "snapshot": take_snapshot,
     "fingerprint": take_fingerprint,
+    "format": find_format,
     "sample": sample_copy,
     "examine": examine_copy,
     "release": release_hold,
