@@ -79,6 +79,7 @@ CODES: Final = {
     "status_port_open": WARNING,
     "leaving": NOTE,
     "not_followed": NOTE,
+    "copied_whole": NOTE,
     "artifacts_lost": NOTE,
     "not_pruned": NOTE,
     "deleted_pile_up": NOTE,

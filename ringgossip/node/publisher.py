@@ -252,9 +252,12 @@ class Publisher:
             held.enter_context(self._names.claim(what.kind, what.name))
         before = core.query.visible(key)
         recycle = before is not None and not core.query.is_pulled(before.root)
-        return partial(self._prepare, what, recycle, core.query.all_members_take_empty_models())
+        may_be_empty = core.query.all_members_take_empty_models()
+        return partial(
+            self._prepare, what, recycle, may_be_empty, core.query.all_members_take_any_games_name()
+        )
 
-    def _prepare(self, what: Publication, recycle: bool, may_be_empty: bool) -> Prepared:
+    def _prepare(self, what: Publication, recycle: bool, may_be_empty: bool, has_any_name: bool) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
         if what.is_temporary:
             return store.take_over(kind, what.source, name, what.metadata)
@@ -265,6 +268,10 @@ class Publisher:
             and (remedy := self._takeover_remedy(what, before))
         ):
             raise OperationFailed(f"{kind} {name} was published from {before}: {remedy}")
+        readable = Path(what.reading.moved_to or what.source)
+        if kind == "games" and not has_any_name and store.is_misnamed(readable, name):
+            reason = "its suffix does not show its format, which some members refuse: upgrade them to 0.7.0"
+            raise Postponed(f"{what.source} was not published: {reason}", reason)
         parts = b"" if what.expected is None else check_save(what.source, what.expected)
         how = what.progress, what.inside, recycle, what.reading
         prepared = store.prepare(kind, what.source, name, what.metadata, *how)

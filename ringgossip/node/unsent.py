@@ -58,7 +58,12 @@ class UnsentData:
 
     def problems(self) -> list[Problem]:
         """Return what delays our changes."""
-        return [*self._lagging(), *self._not_followed()]
+        return [*self._lagging(), *self._not_followed(), *self._copied_whole()]
+
+    def _copied_whole(self) -> Iterator[Problem]:
+        for (cause, remedy), names in self._engine.store.whole_copies.by_reason().items():
+            text = f"{names_text(names)}: each version is copied whole, because {cause}"
+            yield problem("copied_whole", text, remedy)
 
     def _not_followed(self) -> Iterator[Problem]:
         """Yield a note for each reason why large databases are read in full."""

@@ -114,6 +114,7 @@ class Store:
             changes_from=changes_from,
             in_place=not shared,
         )
+        self.whole_copies = self._holdings.whole_copies
         self._publishing = Publishing(holdings=self._holdings, live=live)
         self.overlays = Overlays(holdings=self._holdings, publishing=self._publishing)
         self._is_open = False
@@ -156,6 +157,7 @@ class Store:
         self.save_stop_reason = layout.save_stop_reason
         self.discard = self._publishing.discard
         self.temporary_path = self._publishing.temporary_path
+        self.is_misnamed = self._publishing.is_misnamed
         self.take_over = self._publishing.take_over
         self.reserve = self._receiving.reserve
         self.older = self._receiving.older

@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from facts import says
 
 from ringgossip.cli.doctor import check_updates
 from ringgossip.config import PeerConfig
@@ -44,6 +43,10 @@ with subprocess.Popen(["cat"], **pipes):  # a process that `nobody` may not insp
     os.chdir(path.parent)
     os.setuid(65534)
     seen.append(is_in_use(fd))
+    os.pwrite(fd, b"SQLite format 3\\0", 0)
+    seen.append(is_in_use(fd))
+    with open("spare", "rb"):
+        seen.append(is_in_use(fd))
     print(seen, why_readers_are_unknown(pathlib.Path()))
 """
 
@@ -57,7 +60,7 @@ def test_overlayfs_reports_descriptors_and_mappings(tmp_path):
         pytest.skip("overlayfs cannot be mounted here")
     command = [*container, f'{mount} && exec "$@"', "sh", sys.executable, "-c", CHECKS, "root", READER]
     printed = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)
-    assert says(printed, "[False, True, True, False, None] ... memory mappings")
+    assert printed.strip() == "[False, True, True, False, None, False, True]"
 
 
 def test_uninspectable_process_matters_only_if_it_has_the_mount(tmp_path, monkeypatch):
@@ -69,9 +72,13 @@ def test_uninspectable_process_matters_only_if_it_has_the_mount(tmp_path, monkey
         (tmp_path / "mountinfo").write_text("1 0 999:1 / / rw - overlay overlay rw\n")
         assert not openers._has_mounted(tmp_path, file.fileno())
     monkeypatch.setattr(openers, "_file_system", lambda _: openers._OVERLAY)
+    monkeypatch.setattr(openers, "refuses_lease", lambda *_: False)
     monkeypatch.setattr(openers, "_maps_of", denied)
     monkeypatch.setattr(openers, "_has_mounted", lambda *_: True)  # A zombie's mounts cannot be read.
-    assert "Permission denied" in openers.why_readers_are_unknown(tmp_path)
+    for start, is_in_use in ((b"any file", None), (b"SQLite format 3\0", False)):
+        with (tmp_path / "file").open("w+b", buffering=0) as file:
+            file.write(start)
+            assert openers.is_in_use(file.fileno()) is is_in_use
 
 
 def test_doctor_states_the_cost_on_fuse(tmp_path, monkeypatch):

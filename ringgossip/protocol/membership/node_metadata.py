@@ -48,6 +48,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
 # planes           Decodes chunks that are sent as byte planes (see `content/planes.py`).
 # empty            Accepts an empty file of the kind `models`.
+# formats          Tells JSON Lines from SQLite by a record's epoch, and not by its name.
 # leaf             Uses relays, but does not act as one.
 # leaving          Has begun a drain, so no node may rely on its copies.
 # newcomer         Has yet to learn what its cluster has, so its empty catalog proves nothing.
@@ -60,6 +61,7 @@ JOINED = "joined"
 COMPRESSION = "compression"
 PLANES = "planes"
 EMPTY = "empty"
+FORMATS = "formats"
 LEAF = "leaf"
 LEAVING = "leaving"
 NEWCOMER = "newcomer"
@@ -83,7 +85,7 @@ def our_abilities(
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
     peer.
     """
-    words = (*_READ_BY_0_6, EMPTY, JOINED if joined else _ENROLLED, f"{_STREAMS}{streams}")
+    words = (*_READ_BY_0_6, EMPTY, FORMATS, JOINED if joined else _ENROLLED, f"{_STREAMS}{streams}")
     optional: tuple[str, ...] = (COMPRESSION, PLANES) if can_compress() else ()
     optional += (FILES.name,) if has_files() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)

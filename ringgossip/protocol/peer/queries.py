@@ -14,7 +14,7 @@ from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.lateness import Arrears
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import EMPTY, LEAF, max_streams
+from ringgossip.protocol.membership.node_metadata import EMPTY, FORMATS, LEAF, max_streams
 from ringgossip.protocol.membership.releases import too_old
 from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
@@ -249,6 +249,10 @@ class Queries(MemberQueries):
     def all_members_take_empty_models(self) -> bool:
         """Return whether no living member would refuse an empty file of that kind, as 0.6.0 does."""
         return all(EMPTY in member.facts.abilities for member in self.members() if member.is_live)
+
+    def all_members_take_any_games_name(self) -> bool:
+        """Return whether no living member would refuse games for their suffix, as 0.6.0 does."""
+        return all(FORMATS in member.facts.abilities for member in self.members() if member.is_live)
 
     def is_held_elsewhere(self, record: Record) -> bool:
         """Return whether a staying member or the bucket is known to have this version's data."""

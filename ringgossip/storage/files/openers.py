@@ -2,8 +2,10 @@
 
 On a local file system a write lease answers this (fcntl(2), "Leases"). On overlayfs a lease sees descriptors
 but not mappings, so we also search `/proc/*/maps` (proc_pid_maps(5)). That shows only the processes of our
-own PID namespace, which are the ones that use a container's root disk. Network and FUSE mounts can have
-readers that our kernel does not know, so the answer there is always "unknown".
+own PID namespace, which are the ones that use a container's root disk. Docker lets not even root read the
+mappings of another user. That makes the answer "unknown", except for a database: SQLite keeps a descriptor
+of each file that it maps, so the lease sees it. Network and FUSE mounts can have readers that our kernel does
+not know, so the answer there is always "unknown".
 """
 
 import contextlib
@@ -19,12 +21,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
+
 _fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux" else None
 # statfs(2) types of overlayfs, and of ext2 to ext4, XFS, Btrfs, tmpfs and F2FS.
 _OVERLAY: Final = 0x794C7630
 _LOCAL: Final = (_OVERLAY, 0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
 _ZFS: Final = 0x2FC12FC1
 _NFS_AND_FUSE: Final = (0x6969, 0x65735546)
+_SQLITE: Final = b"SQLite format 3\0"
 _PROC = Path("/proc")
 _POLL_SECONDS: Final = 0.01
 _MAX_LISTINGS: Final = 10  # of /proc, while new processes keep appearing
@@ -63,19 +68,9 @@ def has_writer(path: Path) -> bool | None:
 
 
 def why_readers_are_unknown(folder: Path) -> str:
-    """Return why `is_in_use` has no answer for the files in `folder`, or "" if it has one."""
-    fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if not has_leases(fd):
-            return "this file system does not report which files are open"
-        if _file_system(fd) == _OVERLAY:
-            for _ in _all_maps(fd):
-                pass
-    except OSError as error:
-        return f"the memory mappings of some processes cannot be read ({error.filename}: {error.strerror})"
-    finally:
-        os.close(fd)
-    return ""
+    """Return why `is_in_use` has no answer for the databases in `folder`, or "" if it has one."""
+    with open_fd(folder, os.O_RDONLY | os.O_CLOEXEC) as fd:
+        return "" if has_leases(fd) else "this file system does not report which files are open"
 
 
 # --- leases ---------------------------------------------------------------------------------------
@@ -161,7 +156,8 @@ def _has_unseen_mapping(fd: int) -> bool:
     if _file_system(fd) != _OVERLAY or not os.fstat(fd).st_size:
         return False
     name = _name_in_maps(fd)
-    return any(name in maps for maps in _all_maps(fd))
+    is_database = os.pread(fd, len(_SQLITE), 0) == _SQLITE
+    return any(name in maps for maps in _all_maps(fd, may_skip=is_database))
 
 
 def _name_in_maps(fd: int) -> bytes:
@@ -180,10 +176,14 @@ def _name_in_maps(fd: int) -> bytes:
     raise OSError(errno.ENOENT, "our own mapping is not listed")
 
 
-def _all_maps(fd: int) -> Iterator[bytes]:
-    """Yield the `maps` of every process that can reach this file. Raises `OSError` if one may be missing."""
+def _all_maps(fd: int, *, may_skip: bool) -> Iterator[bytes]:
+    """Yield the `maps` of the processes that can reach this file.
+
+    Raises `OSError` if one may be missing, unless the caller `may_skip` some.
+    """
     mounts = (_PROC / "self/mounts").read_bytes().splitlines()
-    if os.geteuid() and any(b" /proc proc " in line and b"hidepid=" in line for line in mounts):
+    hides_processes = any(b" /proc proc " in line and b"hidepid=" in line for line in mounts)
+    if hides_processes and os.geteuid() and not may_skip:
         raise OSError(errno.EACCES, "mounted with hidepid", str(_PROC))
     seen: set[Path] = set()
     # A reader may fork and exit during the scan, so list again until no process is new.
@@ -197,9 +197,10 @@ def _all_maps(fd: int) -> Iterator[bytes]:
                 yield _maps_of(process)
             except PermissionError:
                 # Processes of the host, or of the pod's other containers, have no path to our root disk.
-                if _has_mounted(process, fd):
+                if not may_skip and _has_mounted(process, fd):
                     raise
-    raise OSError(errno.EAGAIN, "processes start too often", str(_PROC))
+    if not may_skip:
+        raise OSError(errno.EAGAIN, "processes start too often", str(_PROC))
 
 
 def _has_mounted(process: Path, fd: int) -> bool:

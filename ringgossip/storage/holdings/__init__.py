@@ -7,6 +7,7 @@ from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.holdings.damage import Damage
 from ringgossip.storage.holdings.reader import Reader
 from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.storage.holdings.whole_copies import WholeCopies
 from ringgossip.storage.index.connection import Index
 from ringgossip.storage.layout import Layout
 
@@ -26,6 +27,7 @@ class Holdings:
         self.copies = Copies(table=self.table, layout=layout, index=index, on_problem=on_problem)
         self.damage = Damage(table=self.table, copies=self.copies, on_lost=on_lost)
         self.reader = Reader(table=self.table, copies=self.copies, damage=self.damage)
+        self.whole_copies = WholeCopies()
         # Shortcuts to what most of the store needs.
         self.layout = layout
         self.index = index

@@ -13,9 +13,11 @@ from typing import Final
 from ringgossip._base.bit_set import BitSet, bits_of, without
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
+from ringgossip.content.descent import descent
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
+from ringgossip.kinds import KINDS
 from ringgossip.storage.files.disk import (
     ChunkMissing,
     NoRoom,
@@ -26,6 +28,7 @@ from ringgossip.storage.files.folders import OlderFolder
 from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.holdings.whole_copies import why_whole
 from ringgossip.storage.incoming.growing import find_prefix
 from ringgossip.storage.incoming.hashed import save_hashed
 from ringgossip.storage.incoming.in_place import InPlace, NotInPlace
@@ -169,6 +172,8 @@ class Receiving:
             basis = None if known else self._spares.begin(record, manifest, self._destinations(record))
             path = self._layout.part(root)
             lender = self._lender(record, manifest, basis, obstacle)
+            if not known:
+                self._note_method(record, is_whole=basis is None and lender is None)
             older = self._older_folder(record) if record.is_folder else None
             partial = Partial(
                 record,
@@ -204,6 +209,16 @@ class Receiving:
         if first:
             self._keeper.nudge()
         return partial.have, plan.planned.as_int()
+
+    def _note_method(self, record: Record, *, is_whole: bool) -> None:
+        if not KINDS[record.kind].live or record.size < threshold(SPARE_FROM):
+            return
+        before = self._holdings.table.before(record)
+        reason = None
+        if is_whole and before is not None and descent(before, record).is_same_file:
+            has_room = self._space.allows_reserve(record.size)
+            reason = why_whole(self._layout.partial, is_private=self.in_place, has_room=has_room)
+        self._holdings.whole_copies.note(record.key.text, reason)
 
     def begin_again(self, redo: Partial, obstacle: str) -> Partial:
         """Fill a spare or a new file from the redo file and the replica. Raises `NoRoom`."""

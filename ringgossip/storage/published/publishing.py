@@ -278,6 +278,10 @@ class Publishing:
         # Without a WAL, the bytes of a finished file are whole, and may have been published or checksummed.
         return rules.live and not self._known(rules, path, found.pack())
 
+    def is_misnamed(self, path: Path, name: str) -> bool:
+        """Return whether a file of games has another format than its name announces."""
+        return self._is_lines(KINDS["games"], path, name) != is_jsonl_name("games", name)
+
     def _is_lines(self, rules: Kind, path: Path, name: str) -> bool:
         """The content decides. The name only chooses who reads it, and the message if it is neither."""
         if is_jsonl_name(rules.name, name):  # A player without databases needs no helper process.

@@ -30,6 +30,7 @@ from typing import Final
 from ringgossip._base.bit_set import BitSet
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
+from ringgossip._base.disks import threshold
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
@@ -48,7 +49,8 @@ from ringgossip.storage.files.openers import is_sole_opener, why_readers_are_unk
 from ringgossip.storage.files.places import Place, PlaceKind, live_source
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
-from ringgossip.storage.incoming.spares import IDLE_SECONDS
+from ringgossip.storage.holdings.whole_copies import why_whole
+from ringgossip.storage.incoming.spares import IDLE_SECONDS, SPARE_FROM
 from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.methods import Form, choose_forms
@@ -195,6 +197,7 @@ class LiveDatabases:
                 overlay=form is Form.OVERLAY,
             )
             still()
+            self._note_method(source, taken, is_recycled=bool(target.recycled))
             snapshot = _describe(taken, temporary, chunk_size, target, source)
             if snapshot.base is not None:
                 self._prefetch_replaced(snapshot.manifest, before)
@@ -209,6 +212,15 @@ class LiveDatabases:
         if target.base is not None and snapshot.base is None:
             self.holdings.copies.base_taken(target.base)
         return snapshot
+
+    def _note_method(self, source: Path | None, taken: SnapshotTaken, *, is_recycled: bool) -> None:
+        if source is None or taken.size < threshold(SPARE_FROM):
+            return
+        reason = None
+        if not (is_recycled or taken.only_changes or taken.overlay is not None):
+            folder = self.holdings.layout.snapshots
+            reason = why_whole(folder, is_private=self.in_place, has_room=self.space.is_plenty())
+        self.holdings.whole_copies.note(str(source), reason)
 
     def _reserve(self, form: Form, promised: bytes, temporary: Path, size: int) -> int | None:
         """Reserve space; return the bytes that may be written, or None if a full file fits."""
