@@ -1,4 +1,4 @@
-"""Notice pages that were zeroed or overwritten in a database that is too large for `quick_check`.
+"""Notice pages that were zeroed or overwritten in a snapshot that gets no `quick_check`.
 
 Only changed chunks are inspected. A page is *odd* if it begins with zeros, or like neither a b-tree page nor
 an overflow page. Free pages and the ends of blobs may be odd, so a page that has become odd outside the WAL

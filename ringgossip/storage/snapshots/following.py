@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
+from ringgossip.storage.snapshots.check_pacing import CheckPacer
 from ringgossip.storage.snapshots.counting import GameCounter
 from ringgossip.storage.snapshots.damage import DamageCheck
 from ringgossip.storage.snapshots.file_events import file_events
@@ -47,8 +48,8 @@ class Followed:
         self.counter = GameCounter()
         self.rows = RowCounter()
         self.damage = DamageCheck()
-        # The finished games, and those of them that have moves. Neither depends on the WAL.
-        self.roster, self.played = _displaced.get(path) or (Roster(), Roster())
+        self.checks = CheckPacer()
+        self.roster = _displaced.get(path) or Roster()  # It does not depend on the WAL.
         self.commits = CommitReader()
         self.hashes = b""
         self.chunk_size = 0
@@ -99,6 +100,12 @@ class Followed:
         else:
             since_last = Continuity.SAME_FILE
         return min(self._samples[sample], since_last)
+
+    def is_check_due(self) -> bool:
+        """Return whether the next snapshot gets a `quick_check`, although only its changes are read."""
+        others = (other for other in followed.values() if other is not self)
+        busy = 1 + sum(other.taken_at >= self.checks.checked_at for other in others)
+        return self.checks.is_due(time.monotonic(), busy)
 
     def audit(self, now: float, chunks: int) -> set[int]:
         """Return the chunks whose turn has come since the last snapshot."""
@@ -158,7 +165,7 @@ class Followed:
 
 followed: dict[Path, Followed] = {}
 # Displaced by others, and not followed from one snapshot to the next since.
-_displaced: dict[Path, tuple[Roster, Roster]] = {}
+_displaced: dict[Path, Roster] = {}
 _wakeup: int | None = None  # a pipe to the thread, once that runs
 
 
@@ -178,7 +185,7 @@ def follow(path: Path) -> Followed:
         # Many finished databases must not displace the one that is being written.
         others = (other for other in followed.values() if other is not known)
         quietest = min(others, key=lambda other: other.tracker.event_at)
-        put_newest(_displaced, quietest.path, (quietest.roster, quietest.played), _MAX_DISPLACED)
+        put_newest(_displaced, quietest.path, quietest.roster, _MAX_DISPLACED)
         forget(quietest.path)
     return known
 

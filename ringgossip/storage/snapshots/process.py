@@ -45,8 +45,7 @@ from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
-from ringgossip.storage.snapshots.helper import CHECK_UP_TO
-from ringgossip.storage.snapshots.roster import Run, Summary, read_played, read_runs, summarise
+from ringgossip.storage.snapshots.roster import Run, Summary, summarise
 from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
     Sample,
@@ -67,7 +66,6 @@ from ringgossip.storage.snapshots.state import CommittedState
 PARENT_CHECK_SECONDS = 5.0
 MAX_REQUEST_BYTES = 1 << 20
 SYNC_SECONDS = 0.05  # interval between syncs during a copy
-_MAX_LISTED_ROWS = 100_000  # Listing this many takes about a tenth of a second.
 
 TOO_LARGE = "integrity not checked: it is large"
 # Constraint violations: rows that predate a constraint, or were written while it was not enforced. The pages
@@ -99,7 +97,6 @@ class _Examiner:
     rows: int
     begun_again: bool
     _finished: tuple[list[Run], Summary] | None
-    _played: list[Run] | None = None
     _emptied: Run = b""
     _deleted_rows = NO_DELETION
     _lost_unsummarised = False
@@ -136,29 +133,11 @@ class _Examiner:
         add_census(sample, count)
         self.sample = sample.pack()
 
-    def find_played(self, copy: Path) -> None:
-        """List the games with moves, or the rows that stand for games, in a snapshot that is small enough."""
-        sample = Sample.unpack(self.sample)
-        table = sample.largest_table
-        with _open(copy) as database:
-            if sample.link:
-                self._played = read_played(database, sample.key[0], sample.link)
-            elif table is not None and table.rowids is not None and table.rows <= _MAX_LISTED_ROWS:
-                self._played = read_runs(database, table=table.table)
-        if self._played is not None:
-            sample.played = summarise(self._played)
-            self.sample = sample.pack()
-
     def deletion(self) -> Deletion:
         """Return what the finished snapshot lacks of the earlier version."""
         known, sequence = self._known, self._sequence
         earlier = Sample() if self.begun_again else Sample.unpack(self._earlier)
         deletion = NO_DELETION if self.begun_again else self._deleted_rows
-        if self._played is not None:
-            is_same_table = earlier.listed_table == Sample.unpack(self.sample).listed_table
-            known.played.published(self._name, sequence, earlier.played if is_same_table else None)
-            emptied = known.played.compare(self._played, summarise(self._played), sequence)
-            deletion = deletion.combined(emptied)
         if self._finished is None:
             return deletion
         known.roster.published(self._name, sequence, earlier.finished)
@@ -231,13 +210,11 @@ def take_snapshot(
                 path, target, max_stall, lock_timeout, gathering, known.tracker, known.open_index, stray_wal
             )
             if gathering is not None and copied.gathered:
-                written = _finish_gathered(path, target, gathering, check_up_to, overlay)
+                written = _finish_gathered(known, target, gathering, check_up_to, overlay)
             else:
-                written = _finish_copy(path, target, chunk_size, check_up_to, examiner)
+                written = _finish_copy(known, target, chunk_size, check_up_to, examiner)
                 if written.check_note == TOO_LARGE:
                     _check_changes(known, target, written.hashes, chunk_size)
-            if written.check_note != TOO_LARGE:
-                examiner.find_played(target)
     except BaseException:
         target.unlink(missing_ok=True)
         raise
@@ -272,21 +249,26 @@ def take_snapshot(
 
 
 def _finish_gathered(
-    source: Path, target: Path, gathering: Gathering, check_up_to: int, overlay: bool
+    known: Followed, target: Path, gathering: Gathering, check_up_to: int, overlay: bool
 ) -> _Written:
-    can_check = gathering.whole and gathering.size <= check_up_to
+    if not gathering.whole or gathering.size > check_up_to:
+        note = TOO_LARGE
+    elif gathering.full_pass or known.is_check_due():
+        note = _check_and_pace(known, target)
+    else:
+        note = "ok"
     return _Written(
         size=gathering.size,
         hashes=bytes(gathering.hashes),
-        check_note=_check(source, target) if can_check else TOO_LARGE,
-        full_pass=gathering.full_pass or can_check,
+        check_note=note,
+        full_pass=gathering.full_pass,
         only_changes=not gathering.whole,
         overlay=sorted(gathering.stored) if overlay else None,
     )
 
 
 def _finish_copy(
-    source: Path, target: Path, chunk_size: int, check_up_to: int, examiner: _Examiner
+    known: Followed, target: Path, chunk_size: int, check_up_to: int, examiner: _Examiner
 ) -> _Written:
     """Hash a full copy while SQLite checks and examines it."""
     size = make_standalone(target)
@@ -294,7 +276,7 @@ def _finish_copy(
         target.open("rb", buffering=0) as file,
         Hashing(partial(read_at, file.fileno()), size, chunk_size) as hashing,
     ):
-        note = _check(source, target) if size <= check_up_to else TOO_LARGE
+        note = _check_and_pace(known, target) if size <= check_up_to else TOO_LARGE
         with _open(target) as database:
             examiner.examine(database)
         return _Written(size, hashing.result(), note)
@@ -335,8 +317,6 @@ def examine_copy(source: str) -> Answer:
     with closing(known.tracker), _open(copy) as database:
         examiner = _Examiner(known, b"", ("", 0))
         examiner.examine(database)
-    if copy.stat().st_size <= CHECK_UP_TO:
-        examiner.find_played(copy)
     return {}, examiner.sample
 
 
@@ -373,6 +353,14 @@ def _reserve(source: Path, target: Path, renewed: bool, room: int | None) -> Non
 
 def _open(target: Path) -> closing[sqlite3.Connection]:
     return closing(sqlite3.connect(f"{uri_of(target)}?mode=ro&immutable=1", uri=True, isolation_level=None))
+
+
+def _check_and_pace(known: Followed, target: Path) -> str:
+    known.checks.begin()
+    cpu = time.thread_time()
+    note = _check(known.path, target)
+    known.checks.passed(time.monotonic(), time.thread_time() - cpu)
+    return note
 
 
 def _check(source: Path, target: Path) -> str:

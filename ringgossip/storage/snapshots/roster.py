@@ -143,27 +143,20 @@ def read_game(database: Queryable, column: str, value: object) -> Run:
     return _read(database, f"{_column(column)} = ?", (value,), hint="")
 
 
-def read_runs(database: Queryable, condition: str = "1", table: str = "games") -> list[Run] | None:
-    """Return all finished games that meet `condition`; None if they have no ids that can be read."""
+def read_runs(database: Queryable) -> list[Run] | None:
+    """Return all finished games; None if they have no ids that can be read."""
     try:
-        parts = [f"_rowid_ BETWEEN {first} AND {last}" for first, last in _ranges(database, table)]
-        return [_read(database, f"{part} AND {condition}", table=table) for part in parts or ["1"]]
+        parts = [f"_rowid_ BETWEEN {first} AND {last}" for first, last in _ranges(database)]
+        return [_read(database, part) for part in parts or ["1"]]
     except sqlite3.Error:
         return None
 
 
-def read_played(database: Queryable, key: str, link: str) -> list[Run] | None:
-    """Return the finished games that have a move. `link` is the indexed column of `game_moves` with `key`."""
-    return read_runs(
-        database, f"EXISTS (SELECT 1 FROM game_moves WHERE {_column(link, 'game_moves')} = {_column(key)})"
-    )
-
-
-def _ranges(database: Queryable, table: str) -> list[tuple[int, int]]:
+def _ranges(database: Queryable) -> list[tuple[int, int]]:
     """Split the rowids, which bounds the memory of a query. Return nothing if the games have no rowids."""
-    query = f"SELECT _rowid_ FROM {quoted(table)} WHERE _rowid_ >= ? ORDER BY 1 LIMIT 1 OFFSET {_RUN_GAMES}"
+    query = f"SELECT _rowid_ FROM games WHERE _rowid_ >= ? ORDER BY 1 LIMIT 1 OFFSET {_RUN_GAMES}"
     try:
-        first = database.execute(f"SELECT min(_rowid_) FROM {quoted(table)}").fetchone()[0]
+        first = database.execute("SELECT min(_rowid_) FROM games").fetchone()[0]
     except sqlite3.OperationalError:
         return []
     ranges = []
@@ -175,8 +168,8 @@ def _ranges(database: Queryable, table: str) -> list[tuple[int, int]]:
     return ranges
 
 
-def _column(name: str, table: str = "games") -> str:
-    return f"{quoted(table)}.{quoted(name)}"
+def _column(name: str) -> str:
+    return f"games.{quoted(name)}"
 
 
 def quoted(name: str) -> str:
@@ -185,20 +178,15 @@ def quoted(name: str) -> str:
 
 
 def _read(
-    database: Queryable,
-    condition: str,
-    values: tuple[object, ...] = (),
-    *,
-    table: str = "games",
-    hint: str = "NOT INDEXED",
+    database: Queryable, condition: str, values: tuple[object, ...] = (), *, hint: str = "NOT INDEXED"
 ) -> Run:
-    columns = {row[1]: row[5] for row in database.execute(f"PRAGMA table_info({quoted(table)})")}
+    columns = {row[1]: row[5] for row in database.execute("PRAGMA table_info(games)")}
     primary_key = [name for name, position in columns.items() if position]
     key = [name for name in columns if name.lower() == "game_id"] or primary_key or ["_rowid_"]
-    game = " || '-' || ".join(f"hex({_column(name, table)})" for name in key)
+    game = " || '-' || ".join(f"hex({_column(name)})" for name in key)
     if "game_status" in columns:
         condition += f" AND lower(game_status) NOT IN {_UNFINISHED}"
     # One row for all ids: `LibraryConnection` is slow for each row.
-    query = f"SELECT group_concat({game}) FROM {quoted(table)} {hint} WHERE {condition}"
+    query = f"SELECT group_concat({game}) FROM games {hint} WHERE {condition}"
     [ids] = database.execute(query, values).fetchone()
     return array("I", map(crc32, ids.encode().split(b","))).tobytes() if ids else b""

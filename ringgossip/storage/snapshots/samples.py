@@ -102,7 +102,7 @@ class Sample(msgspec.Struct, array_like=True):
     is_ordered: bool = False  # `games` begins with the newest
     tables: "list[Sample] | None" = None  # without a table `games`: a sample of each table
     finished: Summary | None = None  # of all finished games
-    played: Summary | None = None  # of those with moves, or of `largest_table`; None for a large database
+    played: Summary | None = None  # unused, but 0.6.0 has stored it in this position
     rowids: tuple[int, int] | None = None  # the first and the last, for one of `tables`
     kept_up_to: int | None = None  # the last rowid of the version that holders keep for deleted rows
     row_bytes: int = 1  # an estimate
@@ -138,11 +138,6 @@ class Sample(msgspec.Struct, array_like=True):
     def largest_table(self) -> "Sample | None":
         """Of a database without a table `games`."""
         return max(self.large_tables, key=lambda table: table.size, default=None) if self.tables else None
-
-    @property
-    def listed_table(self) -> str:
-        """The table that `played` summarises."""
-        return (self.largest_table or self).table
 
     @property
     def inode(self) -> int | None:
@@ -533,8 +528,7 @@ def _counted_deletion(
     if earlier.others:
         lost -= max(0, before.census.up_to - after.rowids[1])  # Its end may have been an aborted game.
     after.moves_rows = before.moves_rows or _has_moved_row(database, before, last)
-    is_listed = earlier.played is not None and earlier.listed_table == before.table  # by key, which is exact
-    if after.moves_rows or is_listed:
+    if after.moves_rows:
         lost -= max(0, after.rowids[1] - last)  # Each new rowid may be that of an old row.
     if lost <= 0:
         return NO_DELETION
