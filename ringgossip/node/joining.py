@@ -35,7 +35,8 @@ from ringgossip.identity.tokens import (
 )
 from ringgossip.net.ports import open_ports
 
-TOKEN_FILE_INTERVAL = 2.0  # seconds between reads of an `@FILE`
+TOKEN_FILE_INTERVAL = 2.0  # seconds between reads of an `@FILE`, at first
+_MAX_BACKOFF = 4  # times that interval, while the file has no news
 
 NO_CREDENTIALS = Path("/")  # stands for `credentials:` in a draft
 # What a data folder holds of one cluster. The credentials are last: they show that a move is unfinished.
@@ -144,8 +145,10 @@ class Joining:
 
         if self._file is None:
             await trio.sleep_forever()
+        backoff = 1.0
         while True:
-            await trio.sleep(TOKEN_FILE_INTERVAL)
+            await trio.sleep(TOKEN_FILE_INTERVAL * backoff)
+            backoff = min(1.1 * backoff, _MAX_BACKOFF)
             try:
                 name = await trio.to_thread.run_sync(self._take_file, orders(), abandon_on_cancel=True)
             except RinggossipError as error:

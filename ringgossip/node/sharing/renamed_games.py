@@ -88,6 +88,11 @@ class RenamedGames:
             self._following.add(old)
             nursery.start_soon(self._follow, old)
 
+    @property
+    def needs_scans(self) -> bool:
+        """Whether an old name has yet to end, or its file to be found."""
+        return bool(self._renames.pending or self._renames.without_successor())
+
     def _follow_copies(self, found: Mapping[str, Signature], refused: Collection[str]) -> None:
         for old in self._renames.without_successor():
             record = None if old in found else self._records.listed(old)

@@ -32,8 +32,9 @@ CLOCK_TICK_NS: Final = 10_000_000
 
 @dataclass(slots=True)
 class OddGames:
-    """The names in a folder of games that need a decision."""
+    """The names in a folder of games that need a decision, or a watch."""
 
+    folders: list[str] = field(default_factory=list)  # all that were listed
     empty: list[str] = field(default_factory=list)
     aliases: dict[str, str] = field(default_factory=dict)  # symlinks, each with its selected target
     lone_wals: dict[str, Signature] = field(default_factory=dict)  # by the name of the missing database
@@ -102,6 +103,8 @@ def scan_folder(
             if not isinstance(error, FileNotFoundError | NotADirectoryError):
                 skip(below, f"it cannot be read: {error.strerror}")
             continue
+        if odd is not None:
+            odd.folders.append(below)
         if below and not entries and selection.matches(below):
             skip(below, EMPTY_FOLDER)
         have_journal = {entry.name.rpartition("-")[0] for entry in entries if entry.name.endswith(_JOURNALS)}

@@ -3,6 +3,8 @@
 A thread scans the folder twice a second (`scanner.py`), and when a model is saved (`save_events.py`). Each
 scan shows which files are finished (`protocol/sharing/`). They queue up (`backlog.py`) and go to the
 publisher (`attempts.py`). Matching files that cannot be published are logged (`skipped.py`).
+
+A folder of games in which nothing waits is scanned when it changes (`game_events.py`), and otherwise rarely.
 """
 
 import math
@@ -25,6 +27,7 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import Backlog
 from ringgossip.node.sharing.departures import Departures
+from ringgossip.node.sharing.game_events import GameEvents
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.save_events import SaveEvents
 from ringgossip.node.sharing.scanner import DATABASES, Scanner
@@ -39,6 +42,9 @@ from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 POLL_INTERVAL = 0.5
+IDLE_POLL_INTERVAL = 5.0
+# A program often checkpoints right after its commit. A snapshot in between would be followed by an equal one.
+_EVENT_DELAY = 0.15
 # Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
 _MAX_SCAN_DUTY = 0.1
 _FLUSH_POLL = 0.05
@@ -108,6 +114,7 @@ class SharedFolder:
         self._scan_now = trio.Event()
         self._scanned = trio.Event()
         self._events = SaveEvents(share, self._may_end_save if share.sends_saves else is_candidate)
+        self._game_events = GameEvents()
         self._has_new_save = False  # since the last scan began
         self._pause = trio.CancelScope()
         self._rested_at = -math.inf  # Until then, a save starts no scan.
@@ -115,7 +122,7 @@ class SharedFolder:
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
-        with closing(self.departures):
+        with closing(self.departures), closing(self._game_events):
             await self._run()
 
     async def _run(self) -> None:
@@ -131,6 +138,7 @@ class SharedFolder:
                 follows_save = self._has_new_save
                 self._has_new_save = False
                 self._scan_now = trio.Event()
+                self._game_events.clear()
                 try:
                     found, skipped = await self._workers.call(self._scan)
                 except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
@@ -170,6 +178,8 @@ class SharedFolder:
                 self._scanned = trio.Event()
                 if not is_extra:
                     poll_at = trio.current_time() + max(self._poll_interval(now), cooldown)
+                if self._is_idle():
+                    poll_at = max(poll_at, await self._await_change())
                 await self._await_next_scan(poll_at, now, cooldown, follows_save=follows_save)
 
     def _scan(self) -> tuple[dict[str, Signature], dict[str, str]]:
@@ -179,6 +189,8 @@ class SharedFolder:
         try:
             self._events.watch(self.share.folder, self.scanner.active_folders)
             found, skipped = self.scanner.scan(self.settling.seen)
+            if KINDS[self.share.kind].has_games and not self.share.mirror:
+                self._game_events.watch(self.scanner.top, self.scanner.odd.folders)
             return found, skipped
         finally:  # The whole folder may have been moved.
             if KINDS[self.share.kind].has_games and not self.share.as_:
@@ -219,6 +231,31 @@ class SharedFolder:
         """Rescan as soon as a database's next snapshot is allowed."""
         due = [pacer.due - now for pacer in self.settling.pacers.values() if pacer.due > now]
         return min([POLL_INTERVAL, *due])
+
+    def _is_idle(self) -> bool:
+        """Return whether the next scan would have nothing to do, unless an event comes first."""
+        if not self._game_events.is_complete or any(self.settling.changes()):
+            return False
+        if any(
+            entry.share.after and entry.share.folder == self.share.folder for entry in self.attempts.entries
+        ):
+            return False  # A pointer waits for the scans of all entries of its folder.
+        return self._names is None or not self._names.renamed_games.needs_scans
+
+    async def _await_change(self) -> float:
+        """Wait for an event, a flush or the slow poll; return when the scan may begin."""
+        async with trio.open_nursery() as nursery:
+
+            async def await_flush() -> None:
+                with trio.move_on_after(IDLE_POLL_INTERVAL):
+                    await self._scan_now.wait()
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(await_flush)
+            await self._game_events.changed()
+            nursery.cancel_scope.cancel()
+            return trio.current_time() + _EVENT_DELAY
+        return trio.current_time()
 
     async def _await_next_scan(
         self, poll_at: float, scanned_at: float, cooldown: float, *, follows_save: bool

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 MODIFY: Final = 0x2
+ATTRIB: Final = 0x4
 CLOSE_WRITE: Final = 0x8
 MOVED_TO: Final = 0x80
 MOVED: Final = 0x40 | MOVED_TO
