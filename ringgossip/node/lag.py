@@ -11,7 +11,6 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.lateness import Late, Lateness
 
 _MAX_LAG: Final = 60.0  # seconds; a longer lag is a warning
-_OVERLOADED: Final = 1.0  # The allowance for late timers is at its limit.
 
 
 class NodeLag:
@@ -48,7 +47,7 @@ class NodeLag:
         text = f"{record.key.text} is {seconds_text(late.seconds)} late here: {cause}"
         if self._query.arrears.lacks_room(record):
             return problem("lagging", text, "free some space on this disk")
-        if self._query.lag.allowance >= _OVERLOADED:
+        if self._query.lag.is_overloaded:
             return problem("lagging", text, "this peer gets too little CPU time: check the machine's load")
         return problem(
             "lagging", text, "if this lasts, check `ringgossip transfers`, the link and `bandwidth:`"

@@ -39,6 +39,11 @@ class Lag:
         """Extra seconds to allow for a chunk, since the peers on its route may batch too."""
         return 4 * self.slack
 
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether timers are so late that the allowance is at its limit."""
+        return self.allowance >= _MAX_ALLOWANCE
+
     def woken(self, due: float, now: float) -> None:
         """Record a sample: a timer that was due at `due` ran at `now`."""
         self._samples.append(max(0.0, now - due - _NORMAL_LAG))

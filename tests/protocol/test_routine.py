@@ -15,6 +15,7 @@ from ringgossip.events import (
     VersionLost,
 )
 from ringgossip.protocol.core import Draft
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.peer import dispatch
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
@@ -182,6 +183,18 @@ def test_backups_follow_at_once_while_the_trainer_is_behind(world, monkeypatch) 
     assert copies(world, 2) == 2
     play(world, AUTHOR)
     assert copies(world, 3) == 2
+
+
+def test_author_without_cpu_time_leaves_it_to_a_late_trainer(world, monkeypatch) -> None:
+    sequence = get_ahead(world)
+    monkeypatch.setattr(core(world, TRAINER).machines.transfer, "want", lambda *_, **__: [])
+    monkeypatch.setattr(Lag, "is_overloaded", True)
+    for index in backups(world):
+        lose(monkeypatch, f"p{index}", Batch)
+    play(world, AUTHOR, seconds=20.0)
+    assert copies(world, sequence + 1) == 0
+    world.run(55.0)
+    assert copies(world, sequence + 1) == 2
 
 
 @pytest.mark.parametrize("who", ["author", "trainer", "backup"])

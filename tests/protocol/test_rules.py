@@ -272,3 +272,15 @@ def test_small_disk_changes_are_advertised_only_with_a_refusal() -> None:
 
     assert [said(used) for used in (20, 23, 30, 68, 71)] == [0.2, 0.2, 0.3, 0.68, 0.71]
     assert one.machines.rules.facts().refuses
+
+
+def test_backup_copies_are_requested_after_all_that_is_wanted() -> None:
+    world = together(PeerSpec("player", role="selfplay"), PeerSpec("other", role="selfplay"))
+    key = published(world, 0, "games")
+    machines = core(world, "other").machines
+    rules, backup = machines.rules, machines.catalog.get(key)
+    assert backup is not None and rules.is_backup_copy(backup)
+    assert rules.priority_of(backup) == "background"
+    assert rules.rank(backup) > max(rank_of(kind, "background") for kind in KINDS)
+    rules.ask(key, 2, "critical")  # as a drain does
+    assert (rules.priority_of(backup), rules.rank(backup)) == ("critical", rank_of("games", "critical"))

@@ -14,6 +14,7 @@ from ringgossip.protocol.core import LINK, NEVER, LimitHit, LinkId, Send, SendCh
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.serving import Out, Serving
+from ringgossip.protocol.upload.upload_queue import BACKGROUND, CRITICAL
 from ringgossip.wire.messages import (
     Busy,
     CancelChunks,
@@ -324,3 +325,49 @@ def test_the_send_limit_holds_and_everything_is_sent_in_the_end(counts: list[int
         assert sent <= rate * now + rate * 0.1 + 65536
     assert sent == sum(counts) * 65536
     assert all(requester.granted_bytes == 0 for requester in machine._requesters.values())
+
+
+# --- backup copies --------------------------------------------------------------------------------
+
+
+def serving_trainer_and_backups() -> Serving:
+    """C is a lasting node that wants everything."""
+    machine = serving(RECORD, GAMES)
+    machine._is_wanted_by = lambda who, record: who == C
+    machine._is_lasting = lambda who: True
+    return machine
+
+
+@pytest.mark.parametrize("backup", [GAMES, RECORD], ids=["games", "model"])
+def test_wanted_games_overtake_backup_copies(backup: Record) -> None:
+    machine = serving_trainer_and_backups()
+    out = hear(machine, A, GetChunks(1, backup.root, (0, 1, 2), priority=BACKGROUND))
+    wanted = hear(machine, C, GetChunks(1, GAMES.root, (7, 5, 3)))
+    assert granted(wanted) == [(C, 7)], "it does not wait for the chunk in flight"
+    assert [who for who, _ in serve(machine, out + wanted, 9)] == [A, C, C, C, A, A]
+
+
+def test_stop_sends_its_last_games_to_the_trainer_before_a_backup() -> None:
+    machine = serving_trainer_and_backups()
+    machine.give_first([GAMES.root], 0.0)
+    out = hear(machine, A, GetChunks(1, GAMES.root, (0, 2, 4), priority=CRITICAL))
+    out += hear(machine, C, GetChunks(1, GAMES.root, (7, 5, 3)))
+    assert [who for who, _ in serve(machine, out, 9)] == [A, C, C, C, A, A]
+
+
+@pytest.mark.parametrize(
+    ("lateness", "is_fetching", "is_paused"), [(1, True, True), (1, False, False), (0, True, False)]
+)
+def test_backup_copy_waits_while_our_downloads_lack_cpu_time(
+    lateness: float, is_fetching: bool, is_paused: bool
+) -> None:
+    machine = serving_trainer_and_backups()
+    machine._is_fetching_wanted = lambda: is_fetching
+    for _ in range(2):
+        machine._lag.woken(0.0, lateness)
+    assert granted(hear(machine, A, GetChunks(1, GAMES.root, (0, 2), priority=BACKGROUND), 5.0)) == [(A, 0)]
+    assert granted(machine.chunk_sent(A, 1, 0, 65536, 5.1)) == ([] if is_paused else [(A, 2)])
+    if is_paused:
+        assert granted(hear(machine, C, GetChunks(1, GAMES.root, (7,)), 5.2)) == [(C, 7)]
+        machine.chunk_sent(C, 1, 7, 65536, 5.3)
+        assert granted(machine.wake(machine.next_wakeup())) == [(A, 2)]

@@ -117,6 +117,20 @@ def test_starved_requesters_get_at_most_a_ninth_after_five_seconds(
     assert 1 / 18 <= sent[1] / sent.total() <= 1 / 9 + 0.001
 
 
+def test_backup_copy_gets_a_ninth_beside_its_holder_s_own_downloads() -> None:
+    queue, now, sent = a_queue(), 0.0, Counter[bool]()
+    holder = requester(A, 0)
+    holder.queue.append(Wanted(2, ROOT, 0, CHUNK, 1, is_backup=True))
+    while now < 100.0:
+        _, wanted = queue.take([holder], now) or pytest.fail("the uplink is idle")
+        holder.queue.insert(wanted.is_backup, wanted)
+        queue.granted(holder, [wanted], None, now)
+        queue.settled(A, wanted.request, 0)
+        sent[wanted.is_backup] += 1
+        now += 0.1
+    assert 1 / 18 <= sent[True] / sent.total() <= 1 / 9
+
+
 # --- concurrency limit ----------------------------------------------------------------------------
 
 

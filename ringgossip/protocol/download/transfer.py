@@ -403,6 +403,11 @@ class Transfer:
         """Return the active downloads, from which `PeerCore` builds its views."""
         return list(self._slots.by_root.values())
 
+    def is_fetching_wanted(self) -> bool:
+        """Return whether a download is under way that is neither stalled nor of a backup copy."""
+        active = (pull for pull in self._slots.by_root.values() if not pull.stall_reported)
+        return any(not self._rules.is_backup_copy(pull.record) for pull in active)
+
     def under_way(self, key: ArtifactKey) -> Record | None:
         """Return the version of an artifact that is being downloaded, or waits only for a slot."""
         pull = self._slots.by_key.get(key)

@@ -544,12 +544,28 @@ class Rules:
 
     def rank(self, record: Record) -> int:
         """Return a version's rank in the download queue; lower goes first."""
-        _, priority = self._asked.get(record.key, (0, "normal"))
-        return rank_of(record.kind, priority)
+        return rank_of(record.kind, self.priority_of(record), is_backup=self._gives_way(record))
 
     def priority_of(self, record: Record) -> str:
         """Return the priority to send with our requests for this version."""
+        return "background" if self._gives_way(record) else self._asked_priority(record)
+
+    def _asked_priority(self, record: Record) -> str:
         return self._asked[record.key][1] if record.key in self._asked else "normal"
+
+    def _gives_way(self, record: Record) -> bool:
+        """Return whether a download is of a backup copy, and no drain waits for it."""
+        return self._asked_priority(record) == "normal" and self.is_backup_copy(record)
+
+    def is_wanted_by(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a member's role, `want:` or filters select a version."""
+        candidate = self.candidate(peer)
+        return candidate is not None and selects(candidate, record)
+
+    def is_lasting(self, peer: PeerId) -> bool:
+        """Return whether a member is expected to stay."""
+        candidate = self.candidate(peer)
+        return candidate is not None and not candidate.ephemeral and not candidate.leaving
 
     def urgency(self, record: Record, holders: Iterable[PeerId], now: float) -> float:
         """Return a version's drain urgency, rounded so that the age factor rarely changes it."""

@@ -37,6 +37,8 @@ PRIORITY_NODE = 20.0
 HOLDER_BASE = 50.0
 HOLDER_EPHEMERAL = -15.0
 
+_BACKUP_RANK = 2**32  # exceeds the rank of every kind and priority
+
 # The minimum weight. A peer with weight 0 would never be chosen.
 LEAST = 1.0
 
@@ -131,9 +133,9 @@ def kind_rank(kind: str) -> int:
     return 1 if row is None else row.rank
 
 
-def rank_of(kind: str, priority: str) -> int:
-    """Return a rank that orders by kind, then by priority; lower goes first."""
-    return kind_rank(kind) * 8 + len(PRIORITIES) - 1 - PRIORITIES.index(priority)
+def rank_of(kind: str, priority: str, *, is_backup: bool = False) -> int:
+    """Return a rank that orders by kind, then by priority, with all backup copies last; lower goes first."""
+    return _BACKUP_RANK * is_backup + kind_rank(kind) * 8 + len(PRIORITIES) - 1 - PRIORITIES.index(priority)
 
 
 def share_of(priority: str) -> float:

@@ -25,6 +25,7 @@ from ringgossip.content.record import Record
 from ringgossip.content.runs import MAX_RUN_BYTES
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.readers import Reader
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import (
     LINK,
     NEVER,
@@ -46,7 +47,14 @@ from ringgossip.protocol.upload.budget import Account
 from ringgossip.protocol.upload.compression import Compression, is_slow, least_gain, pays_off
 from ringgossip.protocol.upload.referrals import Referrals
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT
-from ringgossip.protocol.upload.upload_queue import CRITICAL, Requester, UploadQueue, Wanted, order_of
+from ringgossip.protocol.upload.upload_queue import (
+    BACKGROUND,
+    CRITICAL,
+    Requester,
+    UploadQueue,
+    Wanted,
+    order_of,
+)
 from ringgossip.wire.messages import (
     EXCLUDED_FROM,
     Busy,
@@ -136,6 +144,7 @@ class Progress:
 
 _Place = TypeVar("_Place")  # a chunk, or a page of the manifest
 _BURST_SECONDS = 0.015
+_BACKUP_PAUSE = 1.0  # seconds; far below the `silence` after which a requester gives up on us
 _AHEAD_ON_TRIAL = 2 * 2**20  # bytes; what is granted stays raw, even if the link turns out to be slow
 _RUN_SECONDS = 0.010
 _MAX_RUN_CHUNKS = 64  # as many as one refusal can name
@@ -164,6 +173,9 @@ class Serving:
         rate: float | None = None,
         reader_of: Callable[[PeerId], Reader | None] = lambda peer: None,
         accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
+        is_wanted_by: Callable[[PeerId, Record], bool] = lambda peer, record: True,
+        is_lasting: Callable[[PeerId], bool] = lambda peer: False,
+        is_fetching_wanted: Callable[[], bool] = lambda: False,
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
         is_outside: Callable[[PeerId], bool] = lambda peer: False,
         has_late_holders: Callable[[Record], bool] = lambda record: False,
@@ -173,12 +185,16 @@ class Serving:
 
         `reader_of(peer)` returns what a peer may read; None means everything.
         `accepts_planes(peer)` returns whether a peer has that ability.
+        `is_fetching_wanted()` returns whether we are downloading a version that is no backup copy.
         `is_inside(peer)` and `is_outside(peer)` return whether a peer is in our zone, or in another.
         """
         self._settings = settings
         self._inventory = inventory
         self._limit_of = limit_of
         self._reader_of = reader_of
+        self._is_wanted_by = is_wanted_by
+        self._is_lasting = is_lasting
+        self._is_fetching_wanted = is_fetching_wanted
         self._has_late_holders = has_late_holders
         self._accepts_planes = accepts_planes
         self._lag = lag or Lag()
@@ -336,6 +352,9 @@ class Serving:
         record, chunks = known
         count = chunk_count(record.size, record.chunk_size)
         rank = kind_rank(record.kind)
+        is_wanted = self._is_wanted_by(requester.peer, record)
+        is_backup = not is_wanted and message.priority == BACKGROUND
+        is_awaited = is_wanted and KINDS[record.kind].live and self._is_lasting(requester.peer)
         if not requester.queue:
             self._queue.join(requester)
             self._waiting[requester.peer] = requester
@@ -349,6 +368,7 @@ class Serving:
                 continue
             length = chunk_length(index, record.size, record.chunk_size)
             wanted = Wanted(message.request, message.root, index, length, rank, message.priority, now)
+            wanted.is_backup, wanted.is_awaited = is_backup, is_awaited
             wanted.drained = self._place_in_drain(wanted)
             wanted.compressed, wanted.base = message.compressed, bases.get(index, b"")
             wanted.referred = message.referred
@@ -427,11 +447,19 @@ class Serving:
                 del self._waiting[requester.peer]
             elif not self._has_room(requester):
                 continue
+            elif now < (turn := self._next_turn(requester)):
+                self._grant_at = min(self._grant_at, turn)
             elif requester.bucket.may_take(now):
                 ready.append(requester)
             else:
                 self._grant_at = min(self._grant_at, requester.bucket.ready_at(now))
         return ready
+
+    def _next_turn(self, requester: Requester) -> float:
+        """While our own downloads lack CPU time, a backup copy gets one grant a second, or another source."""
+        if requester.queue[0].is_backup and self._lag.is_overloaded and self._is_fetching_wanted():
+            return NEVER if requester.granted else requester.left_at + _BACKUP_PAUSE
+        return -NEVER
 
     def _send_chunk(self, requester: Requester, wanted: Wanted, record: Record, now: float) -> Out:
         """Book a granted chunk, choose its encoding, and send it."""
@@ -549,7 +577,11 @@ class Serving:
         return self._grant(now)
 
     def _place_in_drain(self, wanted: Wanted) -> int:
-        return self._draining.get(wanted.root, 0) if wanted.priority == CRITICAL else 0
+        """A stop's last games are a few chunks for their trainer, and maybe a whole file for a backup."""
+        place = 2 * self._draining.get(wanted.root, 0)
+        if place and wanted.is_awaited:
+            return place - 1
+        return place if wanted.priority == CRITICAL else 0
 
     def _refuse_queued(self) -> Out:
         """Refuse all queued non-critical requests, because the byte budget is used up."""

@@ -2,8 +2,8 @@
 
 All requesters share one order:
 
-1. Urgency: data being saved by a drain, then checkpoints, then everything else. While a chunk is in flight,
-   nothing less urgent is sent, because sharing the uplink would delay it.
+1. Urgency: data being saved by a drain, then checkpoints, then everything else, and backup copies last. While
+   a chunk is in flight, nothing less urgent is sent, because sharing the uplink would delay it.
 2. Fairness: the requester that has received least, relative to its weight and its request's priority. Twice
    the share gets twice the bytes. Requesters within one chunk of the minimum count as tied.
 3. Rarity: the requester that wants the chunk that we have sent least often. The chunk is then available from
@@ -17,8 +17,10 @@ Sources: for 2, start-time fair queueing (Goyal, Vin, Cheng 1996). For 3, rarest
 of the lower bound of Mundinger, Weber, Weiss 2008, and random choice does not.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import PRIORITIES
@@ -30,11 +32,13 @@ from ringgossip.protocol.upload.compression import Line
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
 from ringgossip.protocol.upload.link_speed import LinkSpeed
 
+BACKGROUND = PRIORITIES.index("background")
 NORMAL = PRIORITIES.index("normal")
 CRITICAL = PRIORITIES.index("critical")
 
-# Multiplier that makes the drain position dominate the sort key; it exceeds ranks times priorities.
-_WORDS = 1000
+_ORDINARY, _BACKUP = 1, 2  # the urgency levels that may starve; checkpoints have 0
+# Multiplier that makes the urgency dominate the sort key; it exceeds ranks times priorities.
+_WORDS = 2**32
 _LOOKAHEAD = 32  # queue entries compared for rarity; small, as this runs for every chunk
 _SHARE = 8  # urgent bytes sent per byte of a starved request
 
@@ -54,6 +58,8 @@ class Wanted:
     compressed: bool = False  # The requester accepts compression.
     base: bytes = b""  # hash of the requester's delta base for this chunk
     referred: int = 0  # how often the requester was redirected without success
+    is_backup: bool = False  # The requester will hold it only for others.
+    is_awaited: bool = False  # It is of a live file, and a lasting node wants that.
     alone: bool = False  # It was part of a run that could not be read.
 
     @property
@@ -63,21 +69,18 @@ class Wanted:
 
     @property
     def order(self) -> int:
-        """The sort key within a requester's queue: drain position, then kind, then priority."""
-        return self.drained * _WORDS + self.rank * len(PRIORITIES) + CRITICAL - self.priority
+        """The sort key within a requester's queue: urgency, then kind, then priority."""
+        return self.level * _WORDS + self.rank * len(PRIORITIES) + CRITICAL - self.priority
 
     @property
     def level(self) -> int:
         """The urgency across all requesters; the smallest goes first."""
-        return self.drained or int(self.rank > 0)
+        return self.drained or (_BACKUP if self.is_backup else int(self.rank > 0))
 
     @property
     def share(self) -> float:
         """The relative share of the uplink for its priority."""
         return share_of(PRIORITIES[self.priority])
-
-
-_LAST = 1  # the urgency level of ordinary, non-urgent chunks
 
 
 def order_of(wanted: Wanted) -> int:
@@ -98,7 +101,7 @@ class Requester:
     runs: dict[tuple[int, int], list[Wanted]] = field(default_factory=dict)  # the runs among `granted`
     granted_bytes: int = 0
     given: float = 0.0  # virtual time: bytes sent divided by share; the lowest goes next
-    served_at: float = 0.0  # when it last got a non-urgent chunk in its regular turn
+    served_at: dict[int, float] = field(default_factory=dict)  # by level, of its last chunk in a regular turn
     # Its rate while chunks are in flight, which sizes the grants.
     meter: RateMeter = field(default_factory=lambda: RateMeter(0.05))
     rtt: float = 0.0  # round-trip time without queueing, in seconds
@@ -125,7 +128,7 @@ class UploadQueue:
         self._weight_of = weight_of
         self._rng = rng
         self._reached = 0.0  # virtual time of the requester served last
-        self._urgent_bytes = 0  # urgent bytes sent since the last non-urgent chunk
+        self._passed = {_ORDINARY: 0, _BACKUP: 0}  # by level, the more urgent bytes sent since its last chunk
         self._sent: dict[bytes, bytearray] = {}  # root -> how often each chunk was sent, at most 255
         self.again_at = NEVER  # when to call `take` again after it returned None, if no chunk finishes
 
@@ -142,7 +145,8 @@ class UploadQueue:
         """
         self.again_at = NEVER
         level = min(requester.queue[0].level for requester in ready)
-        if (overtaken := self._overtaken(ready, now)) is not None:
+        overtaken = self._overtaken(ready, _ORDINARY, now) or self._overtaken(ready, _BACKUP, now)
+        if overtaken is not None:
             requester, place = overtaken
         elif self._limit.allows(level, now, max(rtt, *(requester.rtt for requester in ready))):
             first = [requester for requester in ready if requester.queue[0].level == level]
@@ -150,8 +154,8 @@ class UploadQueue:
             requester, place = (
                 (min(first, key=lambda requester: requester.peer), 0) if level < 0 else self._fairest(first)
             )
-            if level == _LAST:
-                requester.served_at = now
+            if level in self._passed:
+                requester.served_at[level] = now
         else:
             self.again_at = self._limit.again_at
             return None
@@ -159,7 +163,7 @@ class UploadQueue:
 
     def take_followers(self, requester: Requester, first: Wanted, limit: int) -> list[Wanted]:
         """Remove and return up to `limit` queued chunks that form a run with the chunk just taken."""
-        if self._urgent_bytes and first.level == _LAST:
+        if self._passed.get(first.level):
             return []  # A starved request has earned only one chunk.
         queue, sent = requester.queue, self._sent.get(first.root)
 
@@ -182,18 +186,20 @@ class UploadQueue:
         del queue[start : start + len(followers)]
         return followers
 
-    def _overtaken(self, ready: Sequence[Requester], now: float) -> tuple[Requester, int] | None:
-        """Return a requester starved by urgent traffic, and the queue position of its next chunk."""
-        if not self._urgent_bytes:
+    def _overtaken(self, ready: Sequence[Requester], level: int, now: float) -> tuple[Requester, int] | None:
+        """Return a requester that is starved at this level, and the queue position of its next such chunk."""
+        if not self._passed[level]:
             return None
         found = None
         for requester in ready:
-            if not requester.queue[-1].rank or (found is not None and found[0].given <= requester.given):
+            queue = requester.queue
+            if queue[-1].level < level or (found is not None and found[0].given <= requester.given):
                 continue
-            place = next(place for place, wanted in enumerate(requester.queue) if wanted.rank)
-            wanted = requester.queue[place]
-            waited = now - max(wanted.asked_at, requester.served_at)
-            if waited >= self._starving and self._urgent_bytes >= _SHARE * wanted.length:
+            place = bisect_left(queue, level, key=attrgetter("level"))
+            wanted = queue[place]
+            waited = now - max(wanted.asked_at, requester.served_at.get(level, 0.0))
+            is_earned = self._passed[level] >= _SHARE * wanted.length
+            if wanted.level == level and waited >= self._starving and is_earned:
                 found = requester, place
         return found
 
@@ -248,7 +254,9 @@ class UploadQueue:
         """
         first, length = run[0], sum(wanted.length for wanted in run)
         self._limit.granted((requester.peer, first.request, first.index), length, first.level, now)
-        self._urgent_bytes = self._urgent_bytes + length if first.level < _LAST else 0
+        for level, passed in self._passed.items():
+            if first.level <= level:
+                self._passed[level] = passed + length if first.level < level else 0
         self._reached = max(self._reached, requester.given)
         requester.given += share * self._cost(requester, first) * (length / first.length)
         if chunks is not None:
