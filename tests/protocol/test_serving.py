@@ -365,8 +365,9 @@ def test_backup_copy_waits_while_our_downloads_lack_cpu_time(
     machine._is_fetching_wanted = lambda: is_fetching
     for _ in range(2):
         machine._lag.woken(0.0, lateness)
-    assert granted(hear(machine, A, GetChunks(1, GAMES.root, (0, 2), priority=BACKGROUND), 5.0)) == [(A, 0)]
-    assert granted(machine.chunk_sent(A, 1, 0, 65536, 5.1)) == ([] if is_paused else [(A, 2)])
+    out = hear(machine, A, GetChunks(1, GAMES.root, (0, 2), priority=BACKGROUND), 5.0)
+    out += machine.chunk_sent(A, 1, 0, 65536, 5.1)
+    assert granted(out) == ([(A, 0)] if is_paused else [(A, 0), (A, 2)])
     if is_paused:
         assert granted(hear(machine, C, GetChunks(1, GAMES.root, (7,)), 5.2)) == [(C, 7)]
         machine.chunk_sent(C, 1, 7, 65536, 5.3)
