@@ -57,7 +57,6 @@ class Renames:
     def forget(self, name: str) -> None:
         """Stop following an old name."""
         del self._old[name]
-        self.pending.pop(name, None)
 
 
 # --- files of games -------------------------------------------------------------------------------
@@ -77,6 +76,11 @@ class InodeRenames(Renames):
     def had_inode(self, name: str, inode: int) -> None:
         """Note the inode that a name had before the next scan."""
         self._files[name] = Signature(0, 0, 0, inode)
+
+    def forget(self, name: str) -> None:
+        """Stop following an old name. It is no longer pending, even before the next scan."""
+        super().forget(name)
+        self.pending.pop(name, None)
 
     def without_successor(self) -> list[str]:
         """Return the old names whose files the last scan has not found under another name."""
