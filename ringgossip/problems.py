@@ -59,7 +59,6 @@ CODES: Final = {
     "new_cluster": WARNING,
     "leftover_file": WARNING,
     "model_went_back": WARNING,
-    "thinner_checkpoint": WARNING,
     "delivery_incomplete": WARNING,
     "keep_withholds": WARNING,
     "keep_blocked": WARNING,

@@ -99,11 +99,16 @@ class Verbs:
         """
 
     @waiting()
-    def wait_for_all(self, kind: str, *, timeout: Seconds = 60.0) -> list[LocalArtifact]:
+    def wait_for_all(
+        self, kind: str, *, timeout: Seconds = 60.0, set_aside: bool = False
+    ) -> list[LocalArtifact]:
         """Wait until all that `deliver:` gets of a kind is in its folder; return it, the newest last.
 
         What a program took from an inbox, or deleted from a mirrored folder, is left out. Raises `TimedOut`,
         `UsageError` without a rule, and `OperationFailed` if no living node holds something that is missing.
+
+        A job on several machines gets its last whole step back. With `set_aside`, this machine's part of a
+        later step is renamed to a hidden backup, and that step ends, so that the program picks the whole one.
         """
 
     @immediate()

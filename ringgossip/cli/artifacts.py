@@ -220,6 +220,7 @@ def withdraw_command(
 @click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
 @click.option("--delivered", is_flag=True, help="Wait until `deliver:` has placed it, and print that path.")
+@click.option("--set-aside", is_flag=True, help="With --all: hide our part of a step that lacks a machine.")
 @timeout_option
 @data_option
 @json_option
@@ -228,6 +229,7 @@ def wait_command(
     name: str | None,
     everything: bool,
     delivered: bool,
+    set_aside: bool,
     timeout: float,
     data: Path | None,
     as_json: bool,
@@ -239,11 +241,13 @@ def wait_command(
     timeout, that path is printed with a warning. Exit code 1 if no version is here; the error says what is
     known about the artifact.
     """
+    if set_aside and not everything:
+        raise UsageError("--set-aside needs --all --delivered")
     if everything or name is None:
         if not (everything and delivered) or any(one is not None for one in (name, *which.values())):
             raise UsageError("give a NAME, or --all --delivered without a name, origin or version")
         with local_client(data) as client:
-            found = client.wait_for_all(kind, timeout=timeout)
+            found = client.wait_for_all(kind, timeout=timeout, set_aside=set_aside)
         for warning in dict.fromkeys(one.warning for one in found if one.warning):
             note(f"warning: {warning}")
         if not found:

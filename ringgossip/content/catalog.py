@@ -55,6 +55,7 @@ from ringgossip.content.record import (
     is_jsonl_name,
     signer_problem,
 )
+from ringgossip.content.steps import Steps
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import allows
@@ -166,6 +167,7 @@ class Catalog:
         self._counts: dict[str, int] = {}
         self._keys_of: dict[str, set[bytes]] = {}  # only for origins that `keys_of` was called with
         self.cutoffs = Cutoffs(self._may_end)
+        self.steps = Steps(self)
         self.expired_until = 0  # Unix seconds; records that expire by then are unlisted
         # Only for origins at their limit: a heap of the inverted key hashes of their records.
         self._full: dict[str, list[bytes]] = {}
@@ -585,6 +587,7 @@ class Catalog:
         if peer_id in self._certificates:
             return
         key_hash = hash_tagged(_CERTIFICATE_CONTEXT, peer_id)
+        self.steps.forget()
         self._certificates[peer_id] = certificate
         self._certificate_keys[key_hash] = peer_id
         set_ = CERTIFICATES if certificate.grant is None else JOINED[CERTIFICATES]
@@ -682,6 +685,7 @@ class Catalog:
     def _link(self, key_hash: bytes, record: Record) -> None:
         kind = record.kind
         self._records[kind][key_hash] = record
+        self.steps.replace(None, record)
         held = self._names[kind].get(record.name)
         if held is None:
             self._names[kind][record.name] = record
@@ -692,6 +696,7 @@ class Catalog:
         kind, name = record.kind, record.name
         self._records[kind][key_hash] = record
         self.cutoffs.replace(held, record)
+        self.steps.replace(held, record)
         before, after = self.set_of(held), self.set_of(record)
         if before != after:
             self._changing(before).remove(key_hash)
@@ -714,6 +719,7 @@ class Catalog:
     def _unlink(self, key_hash: bytes, record: Record) -> None:
         kind, name = record.kind, record.name
         del self._records[kind][key_hash]
+        self.steps.replace(record, None)
         named = self._names[kind][name]
         others = (
             tuple(one for one in named if one.origin != record.origin) if isinstance(named, tuple) else ()

@@ -156,6 +156,8 @@ class Life(NamedTuple):
     # The version that an older file replaced, and when: `protocol/catalog/going_back.py`.
     went_back_from: int = 0
     went_back_at: int = 0
+    # Since 0.7.0: like `parts`, but of the exact names, which tell the folders of two ranks apart.
+    file_names: bytes = b""
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -260,6 +262,7 @@ _PROTECTIONS: Final = (
     _Protection(("folder_length",), "the files of its checkpoint may end one by one"),
     _Protection(("parts",), "a checkpoint that lacks files may replace it"),
     _Protection(("partners",), "it may be delivered without the files that were saved with it"),
+    _Protection(("file_names",), "it is not merged with the files that other machines save into it"),
     _Protection(("lifetime_from",), "a rule may change its lifetime"),
     _Protection(("series",), "it is not marked as one of a series"),
     _Protection(("position",), "it may take another place in its series"),

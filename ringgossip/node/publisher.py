@@ -272,7 +272,7 @@ class Publisher:
         if kind == "games" and not has_any_name and store.is_misnamed(readable, name):
             reason = "its suffix does not show its format, which some members refuse: upgrade them to 0.7.0"
             raise Postponed(f"{what.source} was not published: {reason}", reason)
-        parts = b"" if what.expected is None else check_save(what.source, what.expected)
+        parts, file_names = (b"", b"") if what.expected is None else check_save(what.source, what.expected)
         how = what.progress, what.inside, recycle, what.reading
         prepared = store.prepare(kind, what.source, name, what.metadata, *how)
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
@@ -284,7 +284,7 @@ class Publisher:
             store.discard(prepared)
             reason = "it is empty, which some members refuse: upgrade them to 0.7.0"
             raise Postponed(f"{what.source} was not published: {reason}", reason)
-        return replace(prepared, parts=parts) if parts else prepared
+        return replace(prepared, parts=parts, file_names=file_names) if parts else prepared
 
     def _takeover_remedy(self, what: Publication, before: str) -> str:
         """Return what the user must do before a name gets a new source; "" if nothing."""
@@ -331,6 +331,7 @@ class Publisher:
             one_version=what.versions == 1,
             offloaded=what.offloaded,
             parts=one.parts,
+            file_names=one.file_names,
             partners=stated.partners,
         )
         # Also if a command publishes the file, as it does to override a refusal.

@@ -1,5 +1,6 @@
 """Judge a model that a scan has found by its predecessor, before it is published. `publish` skips this."""
 
+import os
 import shlex
 from contextlib import suppress
 from io import BytesIO
@@ -13,7 +14,7 @@ from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.endings import lacks_end
 from ringgossip.content.kinds.stumps import is_blank, why_stump
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.parts import BULK, is_note, lacks_parts, parts_of, yields_to
+from ringgossip.content.parts import BULK, file_names_of, is_note, lacks_parts, parts_of, yields_to
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.folders import scan
@@ -38,25 +39,26 @@ class _Contents(NamedTuple):
     flaw: str = ""
 
 
-def check_save(source: Path, expected: Expectation) -> bytes:
-    """Return `Life.parts` of a save, or raise `Stump`. Blocks."""
+def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
+    """Return `Life.parts` and `Life.file_names` of a save, or raise `Stump`. Blocks."""
     if expected.name.endswith("/"):
-        return _check_folder(source, expected)
+        try:
+            files = {entry.path: state for entry, state in scan(source) if entry.is_file}
+        except OSError:
+            return b"", b""  # The store reports it.
+        files = {path: files[path] for path in files if not Path(path).match(SAFETENSORS_TEMPORARY)}
+        parts = _check_folder(source, files, expected)
+        return parts, file_names_of(files) if parts else b""
     contents = _read(source)
     if contents.flaw:
         raise _stump(source, expected, contents.flaw)
     before = expected.predecessor
     if not contents.has_data and before is not None and not _is_zeros(before):
         raise _stump(source, expected, f"is empty or has only zeros, unlike {before.key.text}")
-    return b""
+    return b"", b""
 
 
-def _check_folder(top: Path, expected: Expectation) -> bytes:
-    try:
-        files = {entry.path: state for entry, state in scan(top) if entry.is_file}
-    except OSError:
-        return b""  # The store reports it.
-    files = {path: state for path, state in files.items() if not Path(path).match(SAFETENSORS_TEMPORARY)}
+def _check_folder(top: Path, files: dict[str, os.stat_result], expected: Expectation) -> bytes:
     has_data = {}
     for path in files:
         contents = _read(top / path)

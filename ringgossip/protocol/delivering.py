@@ -151,6 +151,10 @@ class Planner:
         rule = self.rule_for(slot)
         return bool(entry and rule and (rule.once or entry.is_away) and entry.was_taken(record))
 
+    def is_withheld(self, slot: Slot, now: float) -> bool:
+        """Return whether a slot stays empty, because its file belongs to a step that lacks a machine."""
+        return self._saves.is_withheld(slot, now)
+
     def is_there(self, target: Target) -> bool:
         """Return whether a pointer to this target may be delivered here."""
         return self.query.is_target_there(self, self._all(), target)
@@ -162,6 +166,7 @@ class Planner:
         self._saves.changed()
         if slot is not None:
             self.schedule(slot)
+            self._saves.marked(slot)
 
     def schedule(self, slot: Slot) -> None:
         """Schedule a check of a slot for the sake of another."""

@@ -7,7 +7,10 @@ lost with its author, the last whole one is fetched from the previous versions t
 Several renames are not atomic, and shards of two saves load together without any error. So a shard index is
 removed during the batch, and delivered after it.
 
-No rule may block a folder indefinitely. So a file goes ahead of its partners, with a warning, if
+The files that other machines have saved into the same step go in that batch too (`delivering_steps.py`). No
+timer releases a step that lacks some of them: the next one does.
+
+No other rule may block a folder indefinitely. So a file goes ahead of its partners, with a warning, if
 
 - the folder has nothing like it, and the cluster has no whole save;
 - its author is alive, and for a minute has not published a partner, or has none to go with a new name;
@@ -20,12 +23,14 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from ringgossip._base.backoff import Backoff
-from ringgossip.content.order import is_older
+from ringgossip.content.order import is_older, template
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
+from ringgossip.content.steps import numbered_folders
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.delivering_steps import FolderSteps
 from ringgossip.protocol.delivering_versions import Folder, FolderVersions
 
 _SEARCH: Final = Backoff(5.0, 600.0)  # A search may cost requests to the bucket.
@@ -70,6 +75,8 @@ class SaveDeliveries:
     def __init__(self, folder: Folder) -> None:
         self._folder = folder
         self._query = folder.query
+        self._steps = FolderSteps(folder)
+        self._by_step: dict[str, dict[Slot, None]] = {}  # the slots that wait for other machines' files there
         self._by_author: dict[tuple[str, str], FolderVersions] = {}
         self._due: dict[Slot, deque[tuple[Slot, Record]]] = {}  # for each file of a whole save, all of them
         self._waiting: dict[Slot, _Waiting] = {}
@@ -79,14 +86,30 @@ class SaveDeliveries:
 
     def changed(self) -> None:
         """Forget what was looked up, because a record or a copy has changed."""
+        self._steps = FolderSteps(self._folder)
         self._by_author.clear()
         self._due.clear()
+
+    def marked(self, slot: Slot) -> None:
+        """Schedule the slots that wait for the step of one that has changed. It may be our own file."""
+        for folder in numbered_folders(slot.name) if self._by_step else ():
+            for other in [other for other in self._by_step if template(other) == template(folder)]:
+                for waiting in filter(self._waiting.__contains__, self._by_step.pop(other)):
+                    self._folder.schedule(waiting)
+
+    def is_withheld(self, slot: Slot, now: float) -> bool:
+        """Return whether a slot's first version was saved with a step that lacks a machine's files."""
+        newest = self._waiting[slot].newest if slot in self._waiting else None
+        obstacle = None if newest is None else self._versions(newest, now).obstacle(newest)
+        return bool(newest and obstacle and obstacle.is_final and newest.sequence == newest.life.since + 1)
 
     def is_of_a_save(self, record: Record, now: float) -> bool:
         """Return whether a version has partners, and was not saved by this node's own program."""
         is_saved_here = self._query.is_ours(record) and not is_rollback(record)
         may_have_partners = record.life.partners or index_of(record.name)
-        return bool(may_have_partners and not is_saved_here and self._versions(record, now).partners(record))
+        if is_saved_here or self._query.steps.of(record) is not None:
+            return not is_saved_here
+        return bool(may_have_partners and self._versions(record, now).partners(record))
 
     def choose(self, slot: Slot, newest: Record, now: float) -> Decision:
         """Return what to deliver in place of the newest version on this node."""
@@ -99,6 +122,8 @@ class SaveDeliveries:
         versions = self._versions(newest, now)
         for partner in filter(None, map(versions.slot, [*versions.partners(newest), *_shards_of(newest)])):
             self._dependants.setdefault(partner, {})[slot] = None
+        if (obstacle := versions.obstacle(newest)) is not None:
+            self._by_step.setdefault(obstacle.step.folder, {})[slot] = None
         return decision
 
     def forget(self, slot: Slot) -> None:
@@ -120,6 +145,7 @@ class SaveDeliveries:
         self.changed()
         if not self._waiting:
             self._dependants.clear()
+            self._by_step.clear()
         for slot in list(islice(self._waiting, _MAX_CHECKED)):
             newest, decision, since = self._waiting[slot] = self._waiting.pop(slot)  # Now it is the last.
             if self._decide(slot, newest, since, now) != decision:
@@ -128,13 +154,13 @@ class SaveDeliveries:
     def _versions(self, record: Record, now: float) -> FolderVersions:
         author = record.kind, record.origin
         if author not in self._by_author:
-            self._by_author[author] = FolderVersions(self._folder, *author, now)
+            self._by_author[author] = FolderVersions(self._folder, self._steps, *author, now)
         return self._by_author[author]
 
     def _decide(self, slot: Slot, newest: Record, since: float, now: float) -> Decision:
         versions = self._versions(newest, now)
         if not versions.is_needed(newest.name):
-            return Decision(newest)
+            return Decision(None if self._steps.obstacle(newest) else newest)
         record = versions.here.choose(newest.name)
         if record is not None and not is_older(record, newest):
             if self._is_still_ahead(slot, newest, versions):
@@ -144,16 +170,19 @@ class SaveDeliveries:
             return Decision(newest, self._swap(slot, newest, versions))
         waited = now - since
         is_torn = versions.newest.choose(newest.name) is None
-        if (
+        if (obstacle := versions.obstacle(newest)) is not None:
+            is_torn |= obstacle.is_final
+            note = f"waits, because {obstacle.why}" if waited >= _BEHIND_SECONDS else ""
+        elif (
             self._gives_up(slot, newest, waited, now)
             if is_torn
             else self._is_far_behind(slot, newest, waited)
         ):
             return Decision(newest, note=_AHEAD, is_torn=is_torn)
-        note = ""
-        if is_torn or waited >= _BEHIND_SECONDS:
+        else:
             why = "no living node has" if is_torn else "are still to arrive"
-            note = f"waits for other files of its newest save, which {why}"
+            is_late = is_torn or waited >= _BEHIND_SECONDS
+            note = f"waits for other files of its newest save, which {why}" if is_late else ""
         entry = self._folder.entry(slot)
         if record is None or not versions.lacks(slot, record) or self._awaits_shards(record, versions):
             return Decision(None, note=note, is_torn=is_torn)
@@ -187,7 +216,7 @@ class SaveDeliveries:
         if _follows_the_batch(record) or not versions.lacks(slot, record):
             return Swap()
         if slot not in self._due:
-            save = sorted(versions.here.save_of(record.name), key=lambda file: file.life.modified_ns)
+            save = sorted(self._with_other_shares(record, versions), key=lambda file: file.life.modified_ns)
             files = ((versions.slot(file.name), file) for file in save if not _follows_the_batch(file))
             due = deque((other, file) for other, file in files if other and versions.lacks(other, file))
             self._due |= dict.fromkeys((slot, *(other for other, _ in due)), due)
@@ -204,6 +233,12 @@ class SaveDeliveries:
             tuple(other for other, _ in islice(due, _MAX_SWAP)),
             of_index.path if of_index is not None and replaces_shard else "",
         )
+
+    def _with_other_shares(self, record: Record, versions: FolderVersions) -> list[Record]:
+        save = versions.here.save_of(record.name)
+        steps = dict.fromkeys(filter(None, map(self._query.steps.of, save)))
+        others = (file for step in steps for file in step.saved if file.origin != record.origin)
+        return save + [file for file in others if self._query.holds(file) and not self._query.is_ours(file)]
 
     def _gives_up(self, slot: Slot, newest: Record, waited: float, now: float) -> bool:
         """Return whether a file of a torn save goes ahead."""

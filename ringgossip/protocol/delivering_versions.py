@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import cached_property
+from itertools import filterfalse
 from typing import Protocol
 
 from ringgossip.content.order import is_older
@@ -11,6 +12,7 @@ from ringgossip.content.shards import index_of, partners_by_index
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.delivering_steps import FolderSteps, Obstacle
 from ringgossip.protocol.peer.queries import Queries
 
 
@@ -35,7 +37,8 @@ class Folder(Protocol):
 class FolderVersions:
     """It remembers what it has looked up, so make a new one when the catalog or the copies have changed."""
 
-    def __init__(self, folder: Folder, kind: str, origin: str, now: float) -> None:
+    def __init__(self, folder: Folder, steps: FolderSteps, kind: str, origin: str, now: float) -> None:
+        self._steps = steps
         self._folder = folder
         self._query = folder.query
         self._like = ArtifactKey(kind, origin, "")
@@ -44,7 +47,7 @@ class FolderVersions:
     @cached_property
     def here(self) -> WholeSaves:
         """The choice among the versions on this node."""
-        return self._choice(self._here)
+        return self._choice(lambda slot: list(filterfalse(self._steps.obstacle, self._here(slot))))
 
     @cached_property
     def newest(self) -> WholeSaves:
@@ -54,7 +57,17 @@ class FolderVersions:
     @cached_property
     def obtainable(self) -> WholeSaves:
         """The choice among the versions that living nodes or the bucket are known to hold."""
-        return self._choice(self._obtainable)
+        return self._choice(lambda slot: list(filterfalse(self._is_of_broken_step, self._obtainable(slot))))
+
+    def obstacle(self, newest: Record) -> Obstacle | None:
+        """Return why a version waits for other machines: for its own step, or that which a `latest` names."""
+        partners = (self._query.record(self._like._replace(name=name)) for name in self.partners(newest))
+        listed = (file for file in filter(None, partners) if not self._query.unlisted(file))
+        return next(filter(None, map(self._steps.obstacle, (newest, *listed))), None)
+
+    def _is_of_broken_step(self, record: Record) -> bool:
+        obstacle = self._steps.obstacle(record)
+        return obstacle is not None and obstacle.is_final
 
     def slot(self, name: str) -> Slot | None:
         """Return where a file of this author is delivered; None if no rule matches it."""
@@ -107,7 +120,8 @@ class FolderVersions:
             record = self._query.record(self._like._replace(name=name))
             if record is None or not record.withdrawn:
                 return [] if record is None else versions(slot)
-            return [record, *filter(None, [self._local(slot)])]  # We may keep it as the last of its series.
+            kept = filter(None, [self._local(slot)])  # We may keep it as the last of its series.
+            return [record, *filterfalse(self._steps.obstacle, kept)]
 
         def partners(record: Record) -> Partners:
             slot = self.slot(record.name)

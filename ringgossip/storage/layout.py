@@ -174,6 +174,7 @@ class Layout:
     def _enter(self, fd: int, folder: str, create: bool) -> int:
         if create:
             with contextlib.suppress(FileExistsError):
+                _unlink_ended_folder(fd, folder)
                 os.mkdir(folder, dir_fd=fd)
                 sync_folder(fd)
         try:
@@ -269,6 +270,13 @@ class ReplicaFolders(contextlib.ExitStack):
                 self._synced[folder] = problem
         if (failure := self._synced[folder]) is not None:
             raise failure
+
+
+def _unlink_ended_folder(fd: int, name: str) -> None:
+    """An author has ended `step-1/` to send its files singly. Our link to that replica would block them."""
+    with contextlib.suppress(OSError):  # It is missing, or no link.
+        if os.readlink(name, dir_fd=fd).startswith(f"{name}@"):
+            os.unlink(name, dir_fd=fd)
 
 
 def _make_folder(data: Path) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.checkpoints import Step, checkpoint_in, last_file, numbered_folders
+from ringgossip.content.checkpoints import checkpoint_in, last_file
 
 
 @pytest.mark.parametrize(
@@ -23,35 +23,6 @@ from ringgossip.content.checkpoints import Step, checkpoint_in, last_file, numbe
 )
 def test_folder_is_one_checkpoint_unless_the_names_show_a_run(name, checkpoint):
     assert checkpoint_in(name.partition("/")[0], name) == checkpoint
-
-
-def test_numbered_folders_are_those_above_a_name():
-    assert numbered_folders("run-1/saves/5/shard-2/") == ["run-1/", "run-1/saves/5/"]
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "succeeds"),
-    [
-        ("loss_90_epoch_1.pt", "loss_89_epoch_2.pt", True),
-        ("loss_10_epoch_9.pt", "loss_90_epoch_1.pt", False),
-        ("lr9e-05_step1.pt", "lr8e-05_step2.pt", True),
-        ("elo_1500.pt", "elo_1600.pt", True),
-        ("epoch_1/global_step5/", "epoch_2/global_step9/", True),
-        ("seed_1/global_step5/", "seed_2/global_step9/", False),
-        ("ep1/global_step5/", "ep2/global_step9/", True),
-        ("epoch_0_step_1/model_0/", "epoch_0_step_2/model_0/", True),
-        ("step1_rank1.pt", "step2_rank0.pt", False),
-        ("fold0_epoch1.pt", "fold1_epoch2.pt", False),
-        ("fold0_epoch1.pt", "fold0_epoch2.pt", True),
-        ("hex8_2p/step1.pt", "hex8_3p/step2.pt", False),
-        ("step1_shard1.pt", "step2_shard0.pt", False),
-        ("agent_5.pt", "agent_6.pt", True),
-        ("step1-tmp/", "step2/", True),
-        ("100/optimizer_0/", "200/optimizer_0/", True),
-    ],
-)
-def test_successor_is_a_later_step_of_the_same_run(old, new, succeeds):
-    assert Step.of("models", new).succeeds(Step.of("models", old)) == succeeds
 
 
 def test_a_day_names_a_run_but_a_count_or_a_score_names_a_checkpoint():

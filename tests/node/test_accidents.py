@@ -15,7 +15,7 @@ from tests.node.test_mirror import REST, Run, on_peers
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, TRAINER, Start, everything, on, save, tree
+from tests.search.test_delivering import MODELS, Start, everything, on, save, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SLOW = {"send_bytes_per_second": 100_000}
@@ -132,53 +132,6 @@ async def test_zeros_may_follow_zeros(run: Run) -> None:
     await write(run, "model", bytes(1 << 20))
     await write(run, "model", bytes(100))
     assert (run.b.inbox / "models/model").stat().st_size == 100
-
-
-@pytest.mark.parametrize("delay", [0, 2])
-def test_thinner_folder_of_another_rank_displaces_nothing(tmp_path, delay):
-    @on(a={"share": TRAINER["share"]}, b=TRAINER, c={"deliver": [MODELS]})
-    async def story(start: Start, a, b, c) -> None:
-        await until_quiet()
-        async with trio.open_nursery() as ranks:
-            ranks.start_soon(save, b, "models/c-1/random_0", "models/c-1/weights")
-            await trio.sleep(delay)
-            await save(a, "models/c-1/random_1")
-        assert tree(b) == tree(c) == ["models/c-1/random_0", "models/c-1/weights"]
-        assert "models/b/c-1/" in problems(a)["thinner_checkpoint"]
-
-    story(tmp_path)
-
-
-@on(a={"share": TRAINER["share"]}, b=TRAINER, c={"deliver": [MODELS]})
-async def test_delivered_folder_gives_way_once_its_author_finds_it_thinner(start: Start, a, b, c) -> None:
-    await until_quiet()
-    await b.stop()
-    await save(a, "models/c-1/random_1")
-    assert tree(c) == ["models/c-1/random_1"]
-    await a.stop()
-    await c.stop()
-    await start(b)
-    await trio.sleep(90)
-    await save(b, "models/c-1/random_0", "models/c-1/weights")  # It gets the same stamp, and loses the tie.
-    await start(a)
-    await start(c)
-    await trio.sleep(90)
-    assert tree(c) == ["models/c-1/random_0", "models/c-1/weights"]
-
-
-@pytest.mark.parametrize("more", [(), ("models/c-1/weights",)], ids=["equal", "thinner"])
-def test_rank_that_also_delivers_keeps_its_own_files(tmp_path, more):
-    @on(a=TRAINER, b=TRAINER)
-    async def story(start: Start, a, b) -> None:
-        await until_quiet()
-        async with trio.open_nursery() as ranks:
-            ranks.start_soon(save, b, "models/c-1/random_1")
-            await trio.sleep(2)
-            await save(a, "models/c-1/random_0", *more)
-        assert tree(a) == ["models/c-1/random_0", *more] and tree(b) == ["models/c-1/random_1"]
-        assert "models/a/c-1/" in problems(b)["thinner_checkpoint"]
-
-    story(tmp_path)
 
 
 @on(a=MIRROR, b={}, c={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 100_000}})

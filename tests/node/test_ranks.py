@@ -1,4 +1,4 @@
-"""Jobs with several ranks, on one machine or two, on real peers in virtual time."""
+"""Jobs with several ranks, on real peers in virtual time. `test_several_machines.py` has rule 7."""
 
 import shutil
 
@@ -11,7 +11,7 @@ from tests.node.test_mirror import Run, on_peers
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, on, tree
+from tests.search.test_delivering import Start, on, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
@@ -23,59 +23,8 @@ def write(machine: Machine, name: str, content: bytes = b"") -> None:
     virtual_time.touch(path)
 
 
-async def rotate(layout: str, step: int, *machines: Machine) -> None:
-    for rank, machine in enumerate(machines):
-        write(machine, layout.format(step, rank))
-        old = machine.work / "models" / layout.format(step - 1, rank).partition("/")[0]
-        if old.is_dir():
-            shutil.rmtree(old)
-        old.unlink(missing_ok=True)
-    await until_quiet()
-
-
 def listed(machine: Machine) -> list[str]:
     return sorted(artifact.name for artifact in machine.peer.artifacts())
-
-
-async def warnings(machine: Machine) -> str:
-    return " ".join(artifact.warning or "" for artifact in await machine.peer.wait_for_all("models"))
-
-
-@pytest.mark.parametrize("layout", ["step-{}/rank{}", "step{}_rank{}", "step-{}/model_{}"])
-def test_step_stays_whole_until_all_machines_have_sent_the_next(tmp_path, layout):
-    @on(a=MIRROR, b=MIRROR, c={"deliver": [MODELS]})
-    async def story(start: Start, a, b, c) -> None:
-        await rotate(layout, 1, a, b)
-        await b.stop()
-        await rotate(layout, 2, a, b)
-        assert listed(c) == [layout.format(1, 0), layout.format(1, 1), layout.format(2, 0)]
-        delivered = await c.peer.wait_for_all("models")
-        assert [artifact.name for artifact in delivered if artifact.warning] == [layout.format(2, 0)]
-        await start(b)
-        await until_quiet()
-        assert listed(c) == [layout.format(2, 0), layout.format(2, 1)]
-
-    story(tmp_path)
-
-
-@on(a=MIRROR, b=MIRROR, c={"deliver": [MODELS]})
-async def test_wait_brings_back_the_files_of_all_machines(start: Start, a, b, c) -> None:
-    for step, machines in ((1, (a, b)), (2, (a,))):
-        write(a, f"step-{step}/.metadata", METADATA)
-        await trio.sleep(1)  # The clock of another machine may be ahead.
-        await rotate("step-{}/__{}_0.distcp", step, *machines)
-        await until_quiet()
-    await a.peer.wait_for_all("models")
-    assert tree(a)[:3] == [f"models/step-1/{file}" for file in (".metadata", *SHARDS)]
-
-
-@on(a={"share": MIRROR["share"]}, b={"share": MIRROR["share"]}, c={"deliver": [MODELS]})
-async def test_whole_folders_of_one_step_end_together(start: Start, a, b, c) -> None:
-    for step in (1, 2):
-        await rotate("global_step{}/rank{}", step, a, b)
-    await rotate("global_step{}/rank{}", 3, a)
-    assert listed(c) == ["global_step2/", "global_step2/", "global_step3/"]
-    assert "folders: false" in await warnings(c)
 
 
 @on(a=MIRROR, b=MIRROR)
@@ -85,23 +34,6 @@ async def test_shards_in_a_checkpoint_folder_merge(start: Start, a, b) -> None:
     write(a, "checkpoint-1/model/.metadata", METADATA)
     await trio.sleep(40)
     assert tree(a) == tree(b) == [f"models/checkpoint-1/model/{file}" for file in (".metadata", *SHARDS)]
-
-
-@on(a=MIRROR, b=MIRROR)
-async def test_wait_and_status_warn_of_a_shard_that_missed_a_save(start: Start, a, b) -> None:
-    write(a, "last/rank0")
-    write(b, "last/rank1")
-    await trio.sleep(70)
-    assert not (await warnings(a)).strip()
-    write(a, "last/rank0", b"the next step")
-    await until_quiet()
-    assert "rank1 is older" in await warnings(a)
-    assert "delivery_incomplete" not in problems(a)  # The other machine may still be saving.
-    await trio.sleep(60)
-    assert "last/rank1" in problems(a)["delivery_incomplete"]
-    write(b, "last/rank1", b"its next step")
-    await until_quiet()
-    assert "delivery_incomplete" not in problems(a)
 
 
 async def prune_like_verl(trainer: Machine) -> None:
@@ -149,20 +81,6 @@ async def test_sharded_lightning_checkpoints_rotate_and_are_linked(run: Run) -> 
     (run.folder / "last.ckpt").symlink_to("epoch=1.ckpt")
     await run.save(*full("loss=0.8.ckpt"), delete="loss=0.9.ckpt")
     assert files(run) == {*full("loss=0.8.ckpt"), *full("epoch=1.ckpt"), *full("last.ckpt")}
-
-
-@on(a=MIRROR, b=MIRROR)
-async def test_last_machine_of_a_job_gets_its_own_share_back(start: Start, a, b) -> None:
-    await rotate("step-{}/rank{}", 1, a, b)
-    await rotate("step-{}/rank{}", 2, a)
-    await trio.sleep(50)  # The other machine is still saving.
-    await b.stop()
-    await trio.sleep(30)
-    await a.stop()
-    await start(a)
-    await until_quiet()
-    await a.peer.wait_for_all("models")
-    assert tree(a) == ["models/step-1/rank0", "models/step-1/rank1", "models/step-2/rank0"]
 
 
 @on(a=MIRROR, b=MIRROR)

@@ -14,7 +14,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import subject_of
 from ringgossip.errors import UsageError
 from ringgossip.events import (
@@ -37,8 +37,7 @@ from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.sharing.ranks import is_of_ranks
-from ringgossip.protocol.sharing.torn_steps import mixed_steps
+from ringgossip.protocol.sharing.resuming import partial_steps
 
 _MAX_WARNINGS: Final = 5
 # The events after which another version may count, or be readable here.
@@ -197,19 +196,6 @@ class Deliveries:
                     rights_remedy(ours, f"--reads {rights_text((*(ours.reads or ()), kind))}"),
                 )
 
-    def _models(self) -> Iterator[Record]:
-        """Yield the models that count, and that some folder gets, if a rank has saved over any."""
-        query = self._engine.core.query
-        rules = [rule for rule in self._engine.config.deliver if rule.kind == "models"]
-        # Each health check comes here, so keep the usual case cheap.
-        saved_again = (record for record in query.records("models") if record.sequence > 1)
-        if not rules or not any(not record.withdrawn and is_of_ranks(record) for record in saved_again):
-            return
-        for record in query.listed("models"):
-            is_matched = any(rule.matches(record.kind, record.name) for rule in rules)
-            if is_matched and query.latest(record.kind, record.name) == record:
-                yield record
-
     def problems(self) -> list[Problem]:
         """Return the first path that is blocked, the commands that failed, and the first incomplete paths."""
         state, found = self.to_json(), list(self._not_permitted())
@@ -226,7 +212,9 @@ class Deliveries:
             text = f"{names_text(shared)}: a copy in WAL mode, so readers of two versions share journals"
             remedy = "deliver it with `link: true`, or let all programs open it read-only"
             found.append(problem("journals_shared", text, remedy))
-        found += mixed_steps(self._models(), wall_time())
+        config = self._engine.config
+        if "models" in {rule.kind for rule in config.deliver} | {share.kind for share in config.share}:
+            found += partial_steps(self._engine.core.query.steps, wall_time())
         notes = (
             f"{one.folder / path} {note}" for one in self._all() for path, note in one.planner.notes.items()
         )

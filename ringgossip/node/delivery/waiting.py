@@ -7,11 +7,11 @@ from typing import Final, NamedTuple
 
 import trio
 
-from ringgossip.content.checkpoints import Step, step_of
 from ringgossip.content.extracts import is_extract
-from ringgossip.content.order import is_older, position
+from ringgossip.content.order import is_older, numbers, position, template
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.steps import Step
 from ringgossip.errors import OperationFailed, RinggossipError, TimedOut
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
@@ -21,6 +21,7 @@ from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
+from ringgossip.protocol.sharing.resuming import why_broken
 from ringgossip.storage.holdings.table import is_database
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
@@ -175,20 +176,18 @@ class WaitForAll:
         self._kind = kind
         self._found: list[Found] = []
         self._missing: dict[Path, str] = {}  # with the reason
+        self._broken: dict[Step, str] = {}
         self._is_stale = True  # whether the names have to be listed (again)
 
     async def run(self, timeout: float) -> list[Found]:
         """Return what is there, the newest last. Raises `TimedOut`, or `OperationFailed` for what is lost."""
         with trio.move_on_after(max(timeout, _MIN_SECONDS)) as scope:
-            await self._first_contact.wait(self._kind)
-            # Any such request waits for the first comparison of catalogs.
-            await self._engine.request(VersionsRequest(self._kind, "*", None))
-            while self._query.is_bucket_loading():
-                await trio.sleep(_BUCKET_POLL)
+            await self.catalog_known()
             while self._is_stale:
                 self._found = []
                 self._missing = {}
                 self._lost = {}
+                self._broken = {}
                 self._is_stale = False
                 keys = self._readable_keys()
                 async with trio.open_nursery() as nursery:
@@ -210,18 +209,35 @@ class WaitForAll:
             raise TimedOut(f"after {timeout:g} s, this node is still learning which {self._kind} there are")
         return sorted(self._found, key=lambda one: position(one.record))
 
+    async def catalog_known(self) -> None:
+        """Wait until this node knows which names there are."""
+        await self._first_contact.wait(self._kind)
+        # Any such request waits for the first comparison of catalogs.
+        await self._engine.request(VersionsRequest(self._kind, "*", None))
+        while self._query.is_bucket_loading():
+            await trio.sleep(_BUCKET_POLL)
+
     def _readable_keys(self) -> list[ArtifactKey]:
         """Return the listed names that our rights let us get. Raises `OperationFailed` if they allow none."""
         core = self._engine.core
         ours = self._query.certificate(core.me)
         assert ours is not None
-        listed = [record.key for record in self._query.listed(self._kind)]
+        listed = [
+            record.key for record in self._query.listed(self._kind) if not self._is_of_broken_step(record)
+        ]
         keys = [key for key in listed if key.origin == core.name or allows(ours.reads, key.kind, key.name)]
         if listed and not keys:
             raise OperationFailed(
                 f"this node may read none of the listed {self._kind}: see `ringgossip help security`"
             )
         return keys
+
+    def _is_of_broken_step(self, record: Record) -> bool:
+        """Return whether a file's step lacks a machine's share. A job resumes from the step before."""
+        step = self._query.steps.of(record)
+        if step is not None and step not in self._broken:
+            self._broken[step] = why_broken(step, lambda file: self._query.counting_of([file]) is None)
+        return step is not None and bool(self._broken[step])
 
     def _excuse_superseded(self) -> None:
         """Turn each lost checkpoint into a warning on a later one that is here."""
@@ -256,7 +272,7 @@ class WaitForAll:
                 # An author that publishes faster than we download must not make the caller wait forever.
                 if target is None or target.key != best.key or is_older(best, target):
                     target = best
-                if planner.stays_away(slot, best):
+                if planner.stays_away(slot, best) or planner.is_withheld(slot, trio.current_time()):
                     break
                 if there is not None and planner.satisfies(slot, target, exactly=False):
                     is_old = best != listed[0] and not planner.satisfies(slot, listed[0], exactly=False)
@@ -289,5 +305,9 @@ def _supersedes(later: Record, lost: Record) -> bool:
     """Return whether a trainer can resume from `later` instead. Another shard of its step will not do."""
     if lost.kind != "models" or is_thinner(later, lost) or position(later) < position(lost):
         return False
-    is_same_step = step_of(later.name) == step_of(lost.name)
-    return not is_same_step and Step.of(later.kind, later.name).succeeds(Step.of(lost.kind, lost.name))
+    if template(later.name) != template(lost.name) or numbers(later.name) <= numbers(lost.name):
+        return False
+    # Another file that was written at the same time may be the next rank's.
+    if later.origin == lost.origin:
+        return later.life.published_at > lost.life.published_at
+    return later.life.saved_at > lost.life.published_at

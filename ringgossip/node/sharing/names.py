@@ -49,6 +49,7 @@ class SharedNames:
         self._engine = engine
         self._publisher = publisher
         self._survey_at = -math.inf
+        self._merging: list[str] = []
         self._tight: list[Path] = []  # our folder, while the store keeps none of its files open
 
     def problems(self) -> list[Problem]:
@@ -95,8 +96,17 @@ class SharedNames:
                     engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
                 await trio.sleep(_RETRY)
 
+    def make_way_for_files(self, folder: str) -> None:
+        """End our version of a folder whose files are going to travel singly."""
+        self._merging.append(folder)
+
     def scanned(self, settling: Settling, nursery: trio.Nursery) -> None:
-        """Withdraw the old names of renamed files, as far as that is safe."""
+        """Withdraw the old names of renamed files, as far as that is safe, and end the folders that merge."""
+        engine = self._engine
+        self._merging = [folder for folder in self._merging if self.records.listed(folder)]
+        for record in filter(None, map(self.records.listed, self._merging)):
+            end = Life(expired=True, modified_ns=record.life.modified_ns, file_names=record.life.file_names)
+            engine.perform(engine.core.expire(record, end, trio.current_time()))
         self.records.accept_overrides(settling)
         self.records.forget_changed_leftovers(settling)
         for key, new in self.records.renamed_away(settling.renames):

@@ -12,11 +12,12 @@ from pathlib import Path
 
 import trio
 
-from ringgossip.content.checkpoints import numbered_folders
 from ringgossip.content.order import numbers, template
 from ringgossip.content.record import Record
+from ringgossip.content.steps import numbered_folders
 from ringgossip.errors import OperationFailed
 from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.sharing.watcher import SharedFolder
 
 
 class OwnSaves:
@@ -29,6 +30,11 @@ class OwnSaves:
         self._folders = [
             folder for folder in of_models if any(_overlap(folder.share.folder, top) for top in tops)
         ]
+
+    @property
+    def mirrors(self) -> list[SharedFolder]:
+        """Those of the folders that are mirrored."""
+        return [folder for folder in self._folders if folder.share.mirror]
 
     async def judged(self, deadline: float) -> None:
         """Wait for the verdict on the last save: a restarted trainer asks before its files have settled."""

@@ -291,12 +291,19 @@ class SharedFolder:
         if self._names is None or self.share.folders is not None:
             return {}
         folders = self.scanner.folders
-        misjudged = (
-            name
-            for name, folder in folders.found.items()
-            if is_misjudged(name, folder, self.settling) or self._names.records.has_single_metadata(name)
-        )
-        names = [name for name in misjudged if self._names.records.counting(name) is None]
+        records = self._names.records
+        is_models = self.share.kind == "models" and not self.share.as_
+        names = []
+        for name, folder in folders.found.items():
+            if is_models and records.must_merge(name, trio.current_time()):
+                self._names.make_way_for_files(name)
+                names.append(name)
+            elif records.counting(name) is None and (
+                is_misjudged(name, folder, self.settling)
+                or records.has_single_metadata(name)
+                or (is_models and name == folder.name and records.is_of_a_job(name))
+            ):
+                names.append(name)
         for name in names:
             folders.split(name)
         return dict.fromkeys(names, "it is not one whole checkpoint")

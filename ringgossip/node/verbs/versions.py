@@ -6,9 +6,11 @@ from pathlib import Path
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.text import names_text
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.metadata import require_artifact_name
 from ringgossip.content.record import MAX_SEQUENCE, Record
+from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity import PeerId
@@ -20,6 +22,7 @@ from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
 from ringgossip.node.sharing.own_saves import OwnSaves, touch_newest
+from ringgossip.node.sharing.own_steps import OwnSteps
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.verbs.inner_files import wait_inside_folders
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
@@ -31,7 +34,7 @@ from ringgossip.protocol.requests.answers import (
     VersionsRequest,
     WaitRequest,
 )
-from ringgossip.protocol.sharing.torn_steps import torn_steps
+from ringgossip.protocol.sharing.resuming import ResumePoint, thinner_saves
 from ringgossip.results import Artifact, Version
 
 _MEETING_SECONDS = 10.0
@@ -166,7 +169,9 @@ class VersionVerbs:
         except (OSError, OperationFailed) as error:
             return artifact.noted(warning=f"open it read-only, because no copy could be made: {error}")
 
-    async def wait_for_all(self, kind: str, *, timeout: float = 60.0) -> list[Artifact]:
+    async def wait_for_all(
+        self, kind: str, *, timeout: float = 60.0, set_aside: bool = False
+    ) -> list[Artifact]:
         """Return all that `deliver:` gets of a kind, once it is there."""
         self._engine.require_open()
         kind = normalise_kind(kind)
@@ -177,9 +182,20 @@ class VersionVerbs:
         own = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
         await self._meet_members(timeout / 2)
         await own.judged(deadline)
+        last_good = own.last_good()
+        steps = OwnSteps(self._engine, own.mirrors)
+        about_steps: dict[Record, str] = {}
+        if kind == "models":
+            waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
+            with trio.move_on_at(deadline):
+                await waiting.catalog_known()
+            for point in await steps.resume_points(deadline):
+                warning = await self._prepare_resume(steps, point, set_aside, deadline)
+                about_steps |= dict.fromkeys(point.step.files, warning)
+                last_good += point.step.saved if own.mirrors else ()
         last_good = [
             record
-            for record in own.last_good()
+            for record in dict.fromkeys(last_good)
             if any(folder.planner.rule_for(record.key) for folder in folders)
             and self._query.counting_of([record]) is not None
         ]
@@ -188,11 +204,15 @@ class VersionVerbs:
         there = await waiting.run(_until(deadline))
         for found in there:
             own.require_whole(found.record, found.path)
-        for steps in own.step_folders({found.path: found.record for found in there}):
-            await self._engine.pools.index.call(partial(touch_newest, steps))
-        models = self._query.listed(kind) if kind == "models" else ()
-        torn = torn_steps({str(found.path): found.record for found in there}, models)
-        there = [found._replace(warning=found.warning or torn.get(str(found.path), "")) for found in there]
+        for series in own.step_folders({found.path: found.record for found in there}):
+            await self._engine.pools.index.call(partial(touch_newest, series))
+        thinner = thinner_saves(found.record for found in there if kind == "models")
+        there = [
+            found._replace(
+                warning=about_steps.get(found.record) or found.warning or thinner.get(found.record, "")
+            )
+            for found in there
+        ]
         there = await self._own_games_in_no_folder(kind, deadline) + there
         unread = self._query.first_read_warning(trio.current_time())
         if not unread and self._query.may_be_outdated():
@@ -202,6 +222,39 @@ class VersionVerbs:
             )
         notes = own.copies_of_links({found.path: found.record for found in there})
         return [self._delivered(found, notes.get(found.path) or unread) for found in there]
+
+    async def _prepare_resume(
+        self, steps: OwnSteps, point: ResumePoint, set_aside: bool, deadline: float
+    ) -> str:
+        """Deal with the steps after a job's last whole one, and return what the user must know."""
+        here = await steps.partial_folders(point)
+        reasons = "; ".join(dict.fromkeys([*point.broken.values(), *here.values()]))
+        notes = [f"{reasons}, so the last whole step is {point.step.folder}"] if reasons else []
+        if set_aside:
+            pointers = [file for step in point.broken for file in steps.overwritten_for(step)]
+            backups = await steps.set_aside(point, list(here), deadline)
+            notes += (f"{path} is now {backup.name}" for path, backup in backups.items())
+            notes += [await self._take_back(steps, path, ours, point, deadline) for path, ours in pointers]
+        elif here:
+            paths = names_text(list(map(str, here)))
+            notes.append(f"your program may pick {paths}: move that away, or wait with --set-aside")
+        return "; ".join(filter(None, [*notes, point.warning]))
+
+    async def _take_back(
+        self, steps: OwnSteps, path: Path, ours: Record, point: ResumePoint, deadline: float
+    ) -> str:
+        """Give a file such as `latest` the content that it had in the last whole step."""
+        known = await self._engine.request(VersionsRequest(ours.kind, ours.name, None))
+        for version, _ in known:
+            if any(name.startswith(point.step.folder) for name in partners_of(version)):
+                backup = await steps.rename(path)
+                request = RollbackRequest(
+                    ours.kind, ours.name, version.sequence, version.origin, _until(deadline)
+                )
+                await self._publisher.roll_back(request)
+                await self.wait_for(ours.kind, ours.name, timeout=_until(deadline), delivered=True)
+                return f"{path} is back as it was then, and the later one is {backup.name}"
+        return f"{path} is still of the later save, and no node has its earlier version: correct it yourself"
 
     async def _bring_back(self, records: list[Record], deadline: float) -> None:
         """Deliver deleted files side by side: each takes seconds, and a step may have dozens."""

@@ -2,7 +2,7 @@
 
 A mirror ends `step_5/rank0.pt` once any node has step 6. A bucket that is slower than the trainer would get
 a few files of each step, and never a whole one. So when an upload begins, the writer *holds* the queued files
-with the same counters: it keeps their copies, and they go first. `held_saves.py` does that for fixed names.
+of the same step: it keeps their copies, and they go first. `held_saves.py` does that for fixed names.
 
 Only one step is held, and only files that were listed at the same time. So a wrong guess costs a few uploads,
 and the steps in between are still skipped. A mirror whose disk is short releases its copies regardless.
@@ -12,7 +12,6 @@ from collections.abc import Collection
 from itertools import islice
 from typing import Final
 
-from ringgossip.content.checkpoints import step_of_file, step_of_job
 from ringgossip.content.order import is_mirrored
 from ringgossip.content.record import Record
 from ringgossip.protocol.bucket.slots import LARGE
@@ -20,7 +19,7 @@ from ringgossip.protocol.context import Context
 
 _MAX_FILES: Final = 256  # Each makes `is_pulled` slower.
 
-_Counters = tuple[int, ...]
+_Step = tuple[str | int, ...]  # a folder of several machines, or an author and the time of its save
 
 
 class HeldStep:
@@ -31,10 +30,10 @@ class HeldStep:
         self._inventory = context.inventory
         self._versions = context.versions
         self._placement = context.placement
-        self._queued: dict[_Counters, dict[bytes, Record]] = {}  # the files of each step, by key hash
-        self._step_of: dict[bytes, _Counters] = {}
+        self._queued: dict[_Step, dict[bytes, Record]] = {}  # the files of each step, by key hash
+        self._step_of: dict[bytes, _Step] = {}
         self._held: dict[bytes, Record] = {}
-        self._open_step: _Counters = ()  # Its files still join the hold, because none has ended.
+        self._open_step: _Step = ()  # Its files still join the hold, because none has ended.
         # Small files have slots of their own, so their start does not show that a large one's turn has come.
         self._takes_large = False
 
@@ -60,7 +59,7 @@ class HeldStep:
                 self._open_step = ()
             return
         self.unqueued(key_hash)
-        if step := _counters(record):
+        if step := self._step(record):
             self._step_of[key_hash] = step
             self._queued.setdefault(step, {})[key_hash] = record
             if step == self._open_step:
@@ -102,10 +101,10 @@ class HeldStep:
             self._held[record.key.hash] = record
             self._versions.retain(record)
 
-
-def _counters(record: Record) -> _Counters:
-    """Return what the files of a step share; empty unless this is a mirrored model under a new name."""
-    is_new_name = record.sequence == record.life.since + 1 and not record.withdrawn
-    if record.kind != "models" or not is_new_name or not is_mirrored(record):
-        return ()
-    return step_of_file(step_of_job(record.name))
+    def _step(self, record: Record) -> _Step:
+        """Return what the files of a step share; empty unless this is a mirrored model under a new name."""
+        is_new_name = record.sequence == record.life.since + 1 and not record.withdrawn
+        if record.kind != "models" or not is_new_name or not is_mirrored(record):
+            return ()
+        step = self._catalog.steps.of(record)
+        return (record.origin, record.life.published_at) if step is None else (step.folder,)

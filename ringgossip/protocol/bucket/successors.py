@@ -2,37 +2,20 @@
 
 Members may have the newer checkpoints of a series, or a file's new name, long before a slow bucket does. If
 the old name were withdrawn or pruned there first, a cluster that starts from the bucket would have neither.
-A mirror's end states what replaces it. Those of 0.6.0 and of `newest` rules do not, nor does an end know the
-files of other machines, so the names count too.
 
-The files of one step, in a folder or side by side, replace others only together. `seed1/step3` has the same
-series as `seed2/step2`, but does not replace it while `seed2/step3` is awaited.
+A mirror's end states what replaces it, and the bucket must have that save whole, with the shares of other
+machines (`content/steps.py`). The ends of 0.6.0 and of `newest` rules state nothing. They wait for a later
+name of their series, and for all that their author had published by then: any of it may be the successor.
+
 Likewise a pointer must not get there before its target.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
-from functools import lru_cache
-from posixpath import basename, dirname, split
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.checkpoints import (
-    all_series,
-    is_of_one_rank,
-    is_step_folder,
-    kin_of,
-    kin_series,
-    last_file,
-    names_a_rank,
-    numbered_folders,
-    optimizer_stem,
-    step_of,
-    step_of_file,
-    step_of_job,
-)
-from ringgossip.content.order import is_mirrored, mirror_series, numbers, position, template
+from ringgossip.content.order import mirror_series, position
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
@@ -59,7 +42,7 @@ class Successors:
         self._is_held = is_held
         self._catalog = catalog
         self._contents = contents
-        # Series, root, folder or step -> key hashes. Built on demand; its records may have changed since.
+        # Series, root or author -> key hashes. Built on demand; its records may have changed since.
         self._index: dict[int | bytes | str, list[bytes]] = {}
         self._changes_left = 0
 
@@ -76,14 +59,16 @@ class Successors:
         catalog = self._catalog
         if is_bundle(end) and catalog.unlisted(end):  # Sidecars stay with their file.
             end = catalog.get(end.key._replace(name=subject_of(end.name))) or end
-        if self._awaits_new_shards(end) or self._awaits_stated_successors(end):
+        if end.withdrawn and end.life.partners:
+            return self._awaits_stated_successors(end)
+        if self._awaits_new_shards(end):
             return True
         is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_counted_out(end))
         if not (is_renamed or catalog.is_counted_out(end)):
             return False
         if self._awaits(self._group(end.root if is_renamed else end.series), end, is_renamed=is_renamed):
             return True
-        return not is_renamed and self._awaits_closer_name(end)
+        return end.withdrawn and not is_renamed and self._awaits_earlier_publications(end)
 
     def _awaits_stated_successors(self, end: Record) -> bool:
         """Follow what a mirror says replaces a name, from end to end, until the bucket has one whole save."""
@@ -91,7 +76,7 @@ class Successors:
         while end.withdrawn and end not in visited:
             visited.add(end)
             successors = self._partners(end)
-            if all(map(self._has_with_partners, successors)):
+            if self._has_save(successors):
                 return False
             ended = [file for file in successors if file.withdrawn]
             if not ended:
@@ -107,51 +92,71 @@ class Successors:
             if file is not None and (file.withdrawn or not self._catalog.unlisted(file))
         ]
 
-    def _has_with_partners(self, newest: Record) -> bool:
-        """A partner may be `latest`, whose stored version would otherwise name the step that ends."""
-        if not self._has_content(newest):
+    def _has_save(self, files: list[Record]) -> bool:
+        """Return whether the bucket has these files, those that they were saved with, and their step."""
+        steps = self._catalog.steps
+        of_each_step = {steps.of(file): file for file in files}
+        if not all(map(self._has_content, files)):
             return False
-        roots = {} if newest.withdrawn else partners_of(newest)
-        current = (
-            file for file in self._partners(newest) if file.root.startswith(roots.get(file.name, bytes(32)))
-        )
-        return all(file.withdrawn or self._contents.has(file) for file in current)
+        if not all(steps.is_whole(file, self._has_content) for file in of_each_step.values()):
+            return False
+        unvisited = [file for file in files if not file.withdrawn]
+        visited = set(unvisited)
+        while unvisited:
+            file = unvisited.pop()
+            roots = partners_of(file)
+            # A partner may be `latest`, whose stored version would otherwise name the step that ends.
+            for partner in self._partners(file):
+                if (
+                    partner not in visited
+                    and not partner.withdrawn
+                    and partner.root.startswith(roots[partner.name])
+                ):
+                    if not self._contents.has(partner):
+                        return False
+                    visited.add(partner)
+                    unvisited.append(partner)
+        return True
 
-    def _awaits_closer_name(self, end: Record) -> bool:
-        """Return whether the successors are missing that keep some of a model's numbers, such as its seed."""
-        own = _numbers(end.name)
-        if end.kind != "models" or len(own) < 2 or not is_mirrored(end):
-            return False
-        folder = end.name[: end.life.folder_length]  # Another machine may keep its own files in it.
-        kept = {
-            own & _numbers(other.name)
-            for other in self._group(end.series, with_ends=False)
-            if not (folder and other.name.startswith(folder))
-            and self._as_successor(other, end, is_renamed=False) is not Presence.NONE
-        }
-        for shared in filter(None, kept - {own}):
-            closer = (other for other in self._group(end.series) if shared <= _numbers(other.name))
-            if self._awaits(closer, end, is_renamed=False):
-                return True
-        return False
+    def _awaits_earlier_publications(self, end: Record) -> bool:
+        earlier = (
+            other
+            for other in self._group(end.origin, with_ends=False)
+            if other.kind == end.kind and other.life.published_at < end.life.published_at
+        )
+        unsent = (
+            other for other in earlier if not (self._has_content(other) or self._catalog.unlisted(other))
+        )
+        return any(map(self._is_held, unsent))
 
     def _awaits(self, others: Iterable[Record], end: Record, *, is_renamed: bool) -> bool:
         """Return whether some of `others` replace a name, and the bucket has none of those."""
-        catalog = self._catalog
         is_awaited = False
-        torn: set[tuple[str, str, bool]] = set()  # A save of many ranks is checked once.
         for other in others:
             presence = self._as_successor(other, end, is_renamed=is_renamed)
-            if presence is Presence.STORED and not is_renamed:
-                label = _save_label(other, end)
-                is_listed = not catalog.unlisted(other)
-                if (label, other.origin, is_listed) in torn or not self._has_save(label, other, end):
-                    torn.add((label, other.origin, is_listed))
-                    presence = Presence.AWAITED if is_listed else Presence.NONE
+            if presence is Presence.STORED and not is_renamed and not self._has_with_its_step(other, end):
+                presence = Presence.NONE if self._catalog.unlisted(other) else Presence.AWAITED
             if presence is Presence.STORED:
                 return False
             is_awaited |= presence is Presence.AWAITED
         return is_awaited
+
+    def _has_with_its_step(self, other: Record, end: Record) -> bool:
+        """The file of another rank is of the same series too, and so are those of a half-uploaded folder."""
+        step = self._catalog.steps.of(other)
+        if step is not None and end.name.startswith(step.folder):
+            return False
+        if folder := end.name[: end.life.folder_length]:
+            later = "".join(f"{part}/" for part in other.name.split("/")[: folder.count("/")])
+            if later == folder or self._count_stored(later, other) < self._count_stored(folder, end):
+                return False
+        return self._has_save([other])
+
+    def _count_stored(self, folder: str, like: Record) -> int:
+        files = (file for file in self._group(like.origin) if file.name.startswith(folder))
+        return sum(
+            self._has_content(file) for file in files if file.kind == like.kind and not is_bundle(file)
+        )
 
     def _awaits_new_shards(self, end: Record) -> bool:
         """Return whether a model has expired for one in another number of files, which the bucket lacks."""
@@ -189,45 +194,6 @@ class Successors:
             return Presence.NONE
         return Presence.STORED if is_stored else Presence.AWAITED
 
-    def _has_save(self, label: str, other: Record, end: Record) -> bool:
-        """Return whether the bucket has all files of the save of `other`, which has this label."""
-        catalog = self._catalog
-        old = _save_label(end, end)
-        if not label or (label == old and not end.life.folder_length):
-            return True
-        if self._lacks_spread_files(other, end):
-            return False
-        stored: Counter[str] = Counter()
-        for file in self._files(label, other):
-            if self._has_content(file):
-                stored[_role(file)] += 1
-            elif catalog.unlisted(other) or not catalog.unlisted(file):
-                return False
-        # A file of the later save may be unpublished so far, or have ended and left the memory.
-        ending = filter(self._has_content, filter(catalog.is_counted_out, self._files(old, end)))
-        return label != old and Counter(_role(file) for file in ending if not file.life.renamed) <= stored
-
-    def _files(self, label: str, like: Record) -> list[Record]:
-        return [file for file in self._group(label) if file.key[:2] == like.key[:2] and not is_bundle(file)]
-
-    def _lacks_spread_files(self, other: Record, end: Record) -> bool:
-        """Return whether the bucket lacks some of the `_spread_files` of a later save."""
-        files = self._spread_files(other)
-        stored = {file.name for file in files if self._has_content(file)}
-        if any(file.name not in stored and not self._catalog.unlisted(file) for file in files):
-            return True
-        # Those that ended before their upload may have left the memory.
-        ending = {file.name for file in self._spread_files(end) if file.withdrawn and self._has_content(file)}
-        return len(stored) < len(ending)
-
-    def _spread_files(self, other: Record) -> list[Record]:
-        """Return the files of a save that other ranks have written, or that are in a folder like `optim/`."""
-        files = list(self._group(_job_label(other.name)))
-        beside = list(self._group(_siblings_label(other.name)))
-        if any(optimizer_stem(dirname(file.name)) == "" for file in beside):
-            files += beside
-        return [file for file in files if not is_bundle(file)]
-
     def _has_content(self, newest: Record) -> bool:
         """Return whether the bucket's newest record of an artifact is a version of its present life."""
         last_version = newest.sequence - 1 if newest.withdrawn else newest.sequence
@@ -258,7 +224,7 @@ class Successors:
             self._index.setdefault(label, []).append(record.key.hash)
 
     def _group(self, label: int | bytes | str, *, with_ends: bool = True) -> Iterator[Record]:
-        """Yield the records of a series or folder, or with a root; the most recently changed first."""
+        """Yield the records of a series or author, or with a root; the most recently changed first."""
         if not self._index:
             for record in self._catalog.records():
                 self._add(record)
@@ -277,68 +243,9 @@ def _distinct(key_hashes: Iterable[bytes]) -> Iterator[bytes]:
             yield key_hash
 
 
-@lru_cache(1)
 def _is_rotated(end: Record) -> bool:
-    return end.series in (mirror_series(end.kind, end.name), kin_series(end))
+    return end.series == mirror_series(end.kind, end.name)
 
 
-@lru_cache(4096)
 def _labels(record: Record) -> tuple[int | bytes | str, ...]:
-    if not record.series:
-        return (record.root,)
-    spread = _spread_labels(record.name) if record.kind == "models" else ()
-    return (*all_series(record), record.root, *numbered_folders(record.name), *_steps(record), *spread)
-
-
-@lru_cache(4096)
-def _spread_labels(name: str) -> tuple[str, ...]:
-    """Return the labels by which the files of a save find each other across authors and folders."""
-    step = step_of_job(name)
-    is_share = names_a_rank(name) or (_is_one_step(step) and is_of_one_rank(name.removeprefix(step)))
-    return tuple(filter(None, (_job_label(name) if is_share else "", _siblings_label(name))))
-
-
-def _job_label(name: str) -> str:
-    """Return the label of a step, for all ranks. A folder like `resnet50` may hold many steps."""
-    step = step_of_job(name)
-    return f"\0{step}" if _is_one_step(step) else f"\0{step}{step_of_file(step_of_job(basename(name)))}"
-
-
-def _is_one_step(folder: str) -> bool:
-    return is_step_folder(basename(folder)) or last_file(folder) is not None
-
-
-def _siblings_label(name: str) -> str:
-    """Return the label that `models/5.pt` shares with `optim/5.pt`; empty without a step."""
-    step = step_of_file(basename(name))
-    return f"{dirname(dirname(name))}/\0/{step}" if step else ""
-
-
-@lru_cache(4096)
-def _numbers(name: str) -> frozenset[tuple[int, int]]:
-    """Return the counters of a name, each with its place."""
-    return frozenset(enumerate(numbers(name)))
-
-
-def _save_label(file: Record, end: Record) -> str:
-    """Return the label of a file's save: a folder if `end` was deleted with one, otherwise a step, if any."""
-    depth = end.name[: end.life.folder_length].count("/")
-    return "".join(f"{part}/" for part in file.name.split("/")[:depth]) or "".join(_steps(file))
-
-
-def _role(file: Record) -> str:
-    """Return what a file has in common with its counterpart in another save."""
-    return kin_of(template(basename(file.name)))
-
-
-def _steps(record: Record) -> list[str]:
-    """Return the label that `model_5.pt` shares with `optimizer_5.pt`, if a record has one."""
-    label = _step_label(record.name) if record.kind == "models" else ""
-    return [label] if label else []
-
-
-@lru_cache(4096)
-def _step_label(name: str) -> str:
-    folder, file = split(name)
-    step = step_of_file(step_of(file))
-    return f"{folder}/{step}" if step else ""
+    return (record.series, record.root, record.origin) if record.series else (record.root,)

@@ -15,9 +15,9 @@ Beside another author's version it gets stamp 0, so it displaces nothing, even o
 from an earlier data folder or a rollback, it is not published. Detecting one needs an up-to-date catalog, so
 after every start such files wait for the first exchange. What is published before the catalog is known is
 judged again once it is. So a file from the first scan ends again if an earlier data folder had ended the same
-content, unless a user has published or pinned it since. A checkpoint folder that lacks files of another
-author's version gets stamp 0 too. So does a version that our successor had not heard of when it saved a
-later one. A file that is older than the source of our own newest version is a leftover as well.
+content, unless a user has published or pinned it since. A version that our successor had not heard of when it
+saved a later one gets stamp 0 too. A file that is older than the source of our own newest version is a
+leftover as well.
 """
 
 from collections import deque
@@ -31,7 +31,6 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.order import is_mirrored, is_older, mirror_series
-from ringgossip.content.parts import yields_to
 from ringgossip.content.record import (
     NO_LIFE,
     ArtifactKey,
@@ -426,21 +425,12 @@ class Authorship:
             return draft.stamp
         if known is not None and (draft.amends or draft.restores or draft.life.expired or draft.life.renamed):
             return known.stamp  # These never change whose version counts.
-        if self._has_fuller_rival(key, draft.life, draft.size):
-            return LEFTOVER_STAMP
         rival = self._top(key.kind, key.name) if draft.life.preexisting else None
         if rival is not None and rival.origin != key.origin:
             is_copy = draft.is_undated and (rival.root, rival.metadata) == (draft.root, dict(draft.metadata))
             if is_copy or is_leftover(draft.life, rival):
                 return LEFTOVER_STAMP
         return self._catalog.stamp_after(key.kind, key.name)
-
-    def _has_fuller_rival(self, key: ArtifactKey, life: Life, size: int) -> bool:
-        """Return whether another node lists a checkpoint of this name with files that ours lacks."""
-        if not life.parts:
-            return False
-        rivals = (rival for rival in self._catalog.contenders(key.kind, key.name) if rival.key != key)
-        return any(yields_to(life.parts, size, rival) for rival in rivals)
 
     def _top(self, kind: str, name: str, but: str = "") -> Record | None:
         """Return the record that a publication of this name would displace, ignoring the origin `but`."""
@@ -524,14 +514,7 @@ class Authorship:
     def next_after(self, key: ArtifactKey) -> Out:
         """Write the next queued publication of this artifact, if any."""
         queue = self._queues.get(key)
-        if queue is None:
-            return []
-        ours = self._catalog.get(key)
-        may_displace = ours is not None and not ours.withdrawn and ours.stamp != LEFTOVER_STAMP
-        if ours and may_displace and not queue.waiting and self._has_fuller_rival(key, ours.life, ours.size):
-            # That record arrived while ours was being written.
-            queue.waiting.append(replace(draft_of(REPUBLICATION, ours), forced=True, stamp=LEFTOVER_STAMP))
-        return self._write_next(key, queue)
+        return [] if queue is None else self._write_next(key, queue)
 
     def persist_failed(self, record: Record, reason: str) -> Out:
         """Refuse a publication whose record could not be persisted. The record is never announced."""
@@ -612,9 +595,7 @@ class Authorship:
             return self.publish(
                 replace(draft_of(REPUBLICATION, ours), forced=True, stamp=LEFTOVER_STAMP), now
             )
-        # Two ranks save at the same moment, so each signs before it hears of the other.
-        is_in_doubt = ours.life.preexisting or self._has_fuller_rival(ours.key, ours.life, ours.size)
-        return self._judged(ours, now) if is_in_doubt else []
+        return self._judged(ours, now) if ours.life.preexisting else []
 
     def _outranks_later_save(self, ours: Record, rival: Record, now: float) -> bool:
         """Return whether ours counts only because we saved more often while we were cut off."""
@@ -624,8 +605,6 @@ class Authorship:
             return False
         if rival != self._top(ours.kind, ours.name, but=ours.origin):
             return False  # Giving way would uncover a third version.
-        if yields_to(rival.life.parts, rival.size, ours):
-            return False  # It is one rank's share of our checkpoint.
         return is_clearly_later(rival, ours, self._wall(now)) and self._inventory.holds(ours)
 
     def _judged(self, ours: Record, now: float) -> Out:
@@ -639,9 +618,6 @@ class Authorship:
             return []
         draft = replace(draft_of(REPUBLICATION, ours), forced=True)
         life = ours.life
-        if self._has_fuller_rival(ours.key, life, ours.size):
-            displaces = is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP
-            return self.publish(replace(draft, stamp=LEFTOVER_STAMP), now) if displaces else []
         if rival.withdrawn and rival.life.published_at > life.published_at:
             return []  # It has the time of its end, which says nothing about the age of its file.
         if is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(life, rival):

@@ -93,7 +93,9 @@ class Queries(MemberQueries):
         self.listed = m.catalog.listed
         self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
+        self.rivals_of = m.catalog.rivals  # the same, without reading archived records that hide nothing
         self.latest = m.catalog.latest
+        self.steps = m.catalog.steps
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_unlisted = m.catalog.is_unlisted
         self.is_cut_off = m.catalog.cutoffs.ends

@@ -8,6 +8,7 @@ The end of a mirrored name says which files replace it. The node applies the rea
 its large ones are still on their way, and leave the node with two halves.
 """
 
+from collections.abc import Collection
 from functools import partial
 from itertools import islice
 
@@ -42,14 +43,36 @@ class LastCheckpoints:
         return not self._is_replaced(record, newest)
 
     def _is_replaced(self, record: Record, end: Record) -> bool:
-        if end.life.partners:
-            return bool(self._replacements(record, end))
+        if end.withdrawn and end.life.partners:
+            replacements = self._replacements(record, end)
+            if not replacements or self._has_other_shares(record, replacements[0]):
+                return bool(replacements)
+            return bool(self._later_in_series(record, stated=()))
         if self._may_await_successors(record, end):
             return False
-        if self._later_in_series(record, end):
+        if self._later_in_series(record, stated=()):
             return True
         is_unpatterned = end.life.expired and end.series != record.series
         return is_unpatterned and any(map(partial(_is_later_save, record), self._inventory.versions()))
+
+    def _has_other_shares(self, record: Record, successor: Record) -> bool:
+        """Return whether a successor's step is whole here, if the step that it replaces is."""
+        steps = self._catalog.steps
+        step = steps.of(successor)
+        if (
+            step is None
+            or record.name.startswith(step.folder)
+            or steps.is_whole(successor, self._takes_no_more)
+        ):
+            return True
+        return not steps.is_whole(record, self._takes_no_more)
+
+    def _takes_no_more(self, newest: Record) -> bool:
+        """Return whether we hold a file, or will never get it: a backup node may have only some of a step."""
+        if self._catalog.unlisted(newest):
+            return bool(self._versions.held(newest.key))
+        is_awaited = self._rules.wanting(newest) and not self._versions.is_ours(newest)
+        return self._inventory.holds(newest) or not is_awaited
 
     def _replacements(self, record: Record, end: Record) -> list[Record]:
         """Return some of the versions here that replace a name; none while their save is not whole.
@@ -62,14 +85,20 @@ class LastCheckpoints:
             save = self._whole(end.key).save_of(end.name)
             versions = (file for file in save if not file.withdrawn) if save[:1] == [end] else ()
             self._question = question
-            self._answer = list(islice(versions, len(stated))) or self._later_in_series(record, end)
+            self._answer = list(islice(versions, len(stated))) or self._later_in_series(
+                record, partners_of(end)
+            )
         return self._answer
 
-    def _later_in_series(self, record: Record, end: Record) -> list[Record]:
+    def _later_in_series(self, record: Record, stated: Collection[str]) -> list[Record]:
         """We may have missed the stated successors, or hold only some saves, as backup copies."""
         choices: dict[str, WholeSaves] = {}  # by author
         for other in self._inventory.of_series(record.series):
-            if other.name not in partners_of(end) and self._succeeds(other, record):
+            if (
+                other.name not in stated
+                and self._succeeds(other, record)
+                and self._has_other_shares(record, other)
+            ):
                 whole = choices.setdefault(other.origin, self._whole(other.key))
                 if not other.life.partners or whole.choose(other.name):
                     return [other]
@@ -105,6 +134,9 @@ class LastCheckpoints:
         """Return whether `other` comes after `record` in their series."""
         if other.key == record.key:
             return other.sequence > record.sequence
+        step = self._catalog.steps.of(other)
+        if step is not None and record.name.startswith(step.folder) and other.origin != record.origin:
+            return False
         if is_bundle(other) or (record.life.partners and other.life.published_at <= record.life.published_at):
             return False  # The file of another rank is of the same series.
         if is_mirrored(record) and is_thinner(other, record):

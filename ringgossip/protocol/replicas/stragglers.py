@@ -10,6 +10,7 @@ from typing import Final
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
+from ringgossip.content.steps import numbered_folders
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
@@ -74,4 +75,6 @@ class Stragglers:
 def _are_rivals(one: Record, other: Record) -> bool:
     """Return whether two versions are of one series, but not of one save, as the files of two ranks are."""
     is_same_save = one.life.partners and one.life.published_at == other.life.published_at
-    return one != other and one.series == other.series and not is_same_save
+    folders = numbered_folders(one.name)[-1:]
+    is_same_step = one.origin != other.origin and folders and folders == numbered_folders(other.name)[-1:]
+    return one != other and one.series == other.series and not (is_same_save or is_same_step)

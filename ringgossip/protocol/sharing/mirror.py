@@ -14,6 +14,9 @@ A copy is idle while no node or bucket receives it, or a delta against it. If th
 next save, all these copies go at once. A program that deletes and saves in one breath is faster than a
 scan, so on such a *tight* disk no model is kept open in the first place.
 
+The share of a step that several machines save is judged by `joint_steps.py`. A delivered model that the
+program has deleted is judged like our own once its author is gone, because no one else would end it.
+
 Pinned and offloaded names stay, and so do the targets of pointers. So do names that were *left behind*: no
 mirror has seen them in this folder, so their absence says nothing. Each name gets a withdrawal of its own: a
 cutoff would also end an older best checkpoint.
@@ -24,6 +27,8 @@ import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import filterfalse
 from posixpath import dirname, join
 from typing import Final, NamedTuple
 
@@ -33,6 +38,7 @@ from ringgossip.content.order import is_mirrored, mirror_series, template
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Life, Record, series_id
 from ringgossip.content.saves import MAX_NAMED, SavedFile, pack_successors
+from ringgossip.content.steps import Step
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -40,7 +46,7 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.additions import Additions, folders_above
 from ringgossip.protocol.sharing.folders import PARTLY_DELETED
-from ringgossip.protocol.sharing.ranks import JobSaves
+from ringgossip.protocol.sharing.joint_steps import step_of_deleted, with_other_machines
 from ringgossip.protocol.sharing.replacing import File, LaterSaves, Standing, Verdict
 from ringgossip.protocol.sharing.saves import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.protocol.sharing.settling import Seen, Settling
@@ -55,6 +61,7 @@ _REPORT_UNSENT_AFTER: Final = 60.0
 _GROWTH: Final = 1.25  # The next save may be this much larger than the last ones.
 
 _NAMED: Final = "a pointer names them"
+_NOT_OURS: Final = "their author is gone, and no save deleted them"
 _REASONS: Final = {
     Standing.SUCCESSOR_UNSENT: "their successors still need a copy on another node",
     Standing.SUCCESSOR_DELETED: "no later save in the folder replaces them",
@@ -108,7 +115,7 @@ class Mirror:
         self.is_tight = False
         self.needed_shares: set[Record] = set()  # deleted, and no later step of their job is safe yet
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
-        self.stranded: list[Record] = []  # our shares of those, if the job's other machines had their copies
+        self.stranded: list[Record] = []  # those of `needed_shares` whose other copies were on a lost machine
 
     # --- which names are gone ---------------------------------------------------------------------
 
@@ -179,7 +186,8 @@ class Mirror:
 
     def expirable(self, now: float) -> list[Record]:
         """Return what the command `expire` ends: what the folder lacks, of ours and of lost trainers."""
-        return self._own_absent() + [record for record in self._orphans() if self._is_abandoned(record, now)]
+        orphans = [record for record in self._orphans() if self._is_abandoned(record, now)]
+        return self._own_absent() + self._deleted_deliveries(now) + orphans
 
     def _orphans(self) -> list[Record]:
         current = (record for record in self._of_lost_trainers if self._query.record(record.key) == record)
@@ -192,9 +200,23 @@ class Mirror:
         return self._deleted_records() + [record for record in earlier if not self._is_protected(record)]
 
     def _deleted_records(self) -> list[Record]:
+        return [record for record in self._all_deleted() if record.origin == self._core.name]
+
+    def _deleted_deliveries(self, now: float) -> list[Record]:
+        delivered = (record for record in self._all_deleted() if record.origin != self._core.name)
+        return [record for record in delivered if self._is_abandoned(record, now)]
+
+    def _record_of(self, name: str) -> Record | None:
+        """Return our listed version of a name; without one, that of another trainer's mirror."""
+        if (ours := self._listed(name)) is not None or not self._share.mirrors_models:
+            return ours
+        counting = self._query.latest(self._share.kind, name)
+        return counting if counting is not None and is_mirrored(counting) else None
+
+    def _all_deleted(self) -> list[Record]:
         records = []
         for name, deletion in list(self._deleted.items()):
-            record = self._listed(name)
+            record = self._record_of(name)
             if record is None or record.root != deletion.root:  # It has ended, or came from elsewhere since.
                 del self._deleted[name]
             elif not self._is_protected(record):
@@ -235,7 +257,7 @@ class Mirror:
         self.needed_shares = set()
         self.is_tight = self._share.mirrors_models and _lacks_room_for_a_save(settling, free)
         self._ending = dict.fromkeys(filter(self._query.holds, self._ending))
-        deleted = self._deleted_records()
+        deleted = self._deleted_records() + self._deleted_deliveries(now)
         return self._decide(settling, deleted, now, free) if self.may_hold_space else Decisions([], [])
 
     def _note_additions(self, settling: Settling) -> None:
@@ -248,7 +270,7 @@ class Mirror:
     def _note_deletions(self, names: Collection[str], save: Save, now: float) -> None:
         for name in names:
             del self._known[name]
-            if (record := self._listed(name)) is None:
+            if (record := self._record_of(name)) is None:
                 continue
             self._additions.note(record)
             self._deleted[name] = _Deletion(
@@ -261,29 +283,30 @@ class Mirror:
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
         pointers = self._pointers_by_target()
-        renamed = [record for record in deleted if self._is_renamed(settling, record)]
+        ours = (record for record in deleted if record.origin == self._core.name)
+        renamed = [record for record in ours if self._is_renamed(settling, record)]
         ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
         rotated = [record for record in deleted if record not in ends and record.name not in self._unseen]
         verdicts = list(self._judge(settling, rotated, now)) if rotated else []
-        jobs = JobSaves(self._query.listed("models") if verdicts and self._share.mirrors_models else ())
-        verdicts = [self._with_other_machines(verdict, jobs, now) for verdict in verdicts]
-        ours = self._before_interrupted_saves(settling, verdicts)
-        self.last_good = list(dict.fromkeys(file for own in ours for file in (own, *jobs.files_of(own))))
-        self.stranded = [own for own in ours if jobs.files_of(own) and not self._query.is_held_elsewhere(own)]
-        idle = []
+        self.last_good = self._before_interrupted_saves(settling, verdicts)
+        idle: list[Record] = []
         for verdict in verdicts:
+            step = step_of_deleted(verdict, self._query.steps, partial(self._is_our_file, settling))
+            if step is not None:
+                verdict = self._with_other_machines(settling, verdict, step, now)
             self._note_use(verdict, now)
             if _is_named(verdict.records, pointers):
                 self._hold(verdict, _NAMED, now)
-            elif self._may_end(verdict, now):
+            elif self._may_end(verdict, now) and not self._may_be_a_mistake(settling, verdict):
                 ends |= {record: self._end(settling, record, verdict) for record in verdict.records}
-            elif verdict.standing is not Standing.REPLACED:
+            elif verdict.standing is Standing.REPLACED:
+                if self._may_be_a_mistake(settling, verdict):
+                    self._hold(verdict, _NOT_OURS, now)
+            elif step is None:
                 self._hold(verdict, _REASONS[verdict.standing], now)
-                # The machine that has our share may be lost before it has sent its own of the next step.
-                if not all(jobs.is_replaced(own, self._is_copied) for own in verdict.records):
-                    self.needed_shares.update(verdict.records)
-                elif self._is_idle(verdict, now):
-                    idle += verdict.records
+                idle += verdict.records if self._is_idle(verdict, now) else ()
+            else:
+                self._keep_share(verdict, now)
         is_short = free < _GROWTH * _largest_save([*rotated, *self._ending])
         releases = self._releasable(settling, [*rotated, *self._ending] if is_short else idle)
         self._ending |= dict.fromkeys(record for record in rotated if record in ends)
@@ -302,11 +325,11 @@ class Mirror:
             if name not in settling.seen or not settling.seen[name].preexisting
         )
         since_start = LaterSaves(saved if is_down else (), adds_up=self._share.kind != "models")
-        groups: dict[tuple[int, Save | None, float], list[File]] = {}
+        groups: dict[tuple[str, int, Save | None, float], list[File]] = {}
         for record in deleted:
             file, deletion = files[record.name], self._deleted[record.name]
-            groups.setdefault((file.added_at, deletion.save, deletion.moment), []).append(file)
-        for (_, save, _), gone in groups.items():
+            groups.setdefault((record.origin, file.added_at, deletion.save, deletion.moment), []).append(file)
+        for (_, _, save, _), gone in groups.items():
             verdict = (since_start if save is None else later).by_pattern(gone)
             deletion = self._deleted[gone[0].record.name]
             if verdict.standing <= Standing.SUCCESSOR_UNSENT or save is None:
@@ -373,18 +396,36 @@ class Mirror:
     def _is_copied(self, record: Record) -> bool:
         return self._query.is_safe(record, Purpose.ROTATION)
 
-    def _with_other_machines(self, verdict: Verdict, jobs: JobSaves, now: float) -> Verdict:
-        """Keep our share of a step until the shares of the job's other machines are replaced too."""
+    def _with_other_machines(self, settling: Settling, verdict: Verdict, step: Step, now: float) -> Verdict:
+        def standing_of(files: Iterable[Record]) -> Standing:
+            unsent = [file for file in files if not self._is_copied(file)]
+            if not all(self._query.is_living(file.origin, now) for file in unsent):
+                return Standing.NO_SUCCESSOR
+            return Standing.SUCCESSOR_UNSENT if unsent else Standing.REPLACED
 
-        def may_be_copied(record: Record) -> bool:
-            return self._is_copied(record) or self._query.is_living(record.origin, now)
+        def is_in_folder(file: Record) -> bool:
+            return self._finished(settling, file.name) is not None
 
-        if verdict.standing > Standing.SUCCESSOR_UNSENT or not verdict.is_by_pattern:
-            return verdict  # It stays anyway, or its name has no order.
-        if all(jobs.is_replaced(record, self._is_copied) for record in verdict.records):
+        was_down = self._deleted[verdict.records[0].name].save is None
+        if was_down and verdict.standing > Standing.SUCCESSOR_UNSENT:
             return verdict
-        is_coming = all(jobs.is_replaced(record, may_be_copied) for record in verdict.records)
-        return verdict._replace(standing=Standing.SUCCESSOR_UNSENT if is_coming else Standing.NO_SUCCESSOR)
+        steps = self._query.steps
+        return with_other_machines(verdict, step, steps, is_in_folder=is_in_folder, standing_of=standing_of)
+
+    def _keep_share(self, verdict: Verdict, now: float) -> None:
+        """The machine with the copy of our share may be lost before it has sent its own of the next step."""
+        self._hold(verdict, _REASONS[verdict.standing], now)
+        ours = list(filter(self._query.is_ours, verdict.records))
+        self.needed_shares.update(ours)
+        if verdict.standing is Standing.NO_SUCCESSOR:
+            self.stranded += filterfalse(self._query.is_held_elsewhere, ours)
+
+    def _may_be_a_mistake(self, settling: Settling, verdict: Verdict) -> bool:
+        """Holders keep nothing of what another node than its author ends, so only a rotation may do that."""
+        record = verdict.records[0]
+        if record.origin == self._core.name:
+            return False
+        return verdict.standing is not Standing.REPLACED or self._is_outside_a_save(settling, record, verdict)
 
     def _pointers_by_target(self) -> dict[str, set[ArtifactKey]]:
         pointers: dict[str, set[ArtifactKey]] = {}
@@ -434,10 +475,13 @@ class Mirror:
         """Keep other kinds, whose files do not repeat each other, and renamed files, which take no space."""
         if self._share.kind != "models":
             return []
-        held = filter(self._query.holds, dict.fromkeys(records))
+        held = filter(self._query.holds, dict.fromkeys(filter(self._query.is_ours, records)))
         return [record for record in held if record.name not in settling.renames.pending]
 
     # --- what is in the folder --------------------------------------------------------------------
+
+    def _is_our_file(self, settling: Settling, record: Record) -> bool:
+        return record.origin == self._core.name and record.name in settling.seen
 
     def _is_renamed(self, settling: Settling, record: Record) -> bool:
         """Return whether a deleted name's content is safe under a new name."""

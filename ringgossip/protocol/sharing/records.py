@@ -5,10 +5,8 @@ the old name of a renamed file can be withdrawn, and which files are leftovers: 
 startup and are older than the current version of their name.
 """
 
-import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
-from itertools import islice
 from posixpath import basename
 from typing import Final
 
@@ -17,7 +15,6 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import with_facts
 from ringgossip.content.order import is_mirrored, template
-from ringgossip.content.parts import yields_to
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.content.sidecars import is_bundle
@@ -26,12 +23,13 @@ from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.sharing.additions import folders_above
+from ringgossip.protocol.sharing.joint_steps import must_merge
 from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.renames import Renames
 from ringgossip.protocol.sharing.settling import PublishedFile, Seen, Settling
 
 _MAX_WARNINGS: Final = 5
-_SAME_SAVE: Final = 60_000  # milliseconds within which the ranks of one job finish a checkpoint
 
 
 class ShareRecords:
@@ -46,8 +44,7 @@ class ShareRecords:
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
         self._last_models: dict[str, Record] = {}  # by template
-        self._checkpoints: dict[str, str] = {}  # our folders that have parts: artifact name -> file name
-        self._earlier_folders: set[str] = set()  # published from here before the start
+        self._own_folders: set[str] = set()  # published from here, also before the start
         self._mtimes: dict[str, int] = {}  # of each model that the folder has had since the start
 
     def _record(self, name: str) -> Record | None:
@@ -90,7 +87,7 @@ class ShareRecords:
 
     def is_from_elsewhere(self, name: str) -> bool:
         """Return whether our version of a checkpoint folder was not published from this shared folder."""
-        return name not in self._checkpoints and name not in self._earlier_folders
+        return name not in self._own_folders
 
     def has_version_of(self, name: str, modified_ns: int) -> bool:
         """Return whether a file with this mtime is listed as it is, without parts: by `publish`, say."""
@@ -128,9 +125,7 @@ class ShareRecords:
 
     def _count_pieces(self) -> Counter[str]:
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
-        return Counter(
-            record.name[: slash.end()] for record in records for slash in re.finditer("/", record.name[:-1])
-        )
+        return Counter(folder for record in records for folder in folders_above(record.name))
 
     def lone_metadata(self) -> dict[str, Record]:
         """Return, by folder, our `.metadata` files beside which nothing is listed.
@@ -144,6 +139,24 @@ class ShareRecords:
     def has_single_metadata(self, folder: str) -> bool:
         """Return whether any node lists a folder's `.metadata`. Readers could not take the whole folder."""
         return self.counting(folder + METADATA) is not None
+
+    def is_of_a_job(self, folder: str) -> bool:
+        """Return whether other machines save single files into a folder, or did so into one like it."""
+        steps = self._query.steps
+        return bool(steps.inside(folder)) or any(step.is_joint for step in steps.like(folder).values())
+
+    def must_merge(self, folder: str, now: float) -> bool:
+        """Return whether our version of a folder has turned out to be one machine's share of a step."""
+        ours = self.listed(folder)
+        if ours is None or ours.life.pinned or ours.life.offloaded:
+            return False
+        rivals = (rival for rival in self._query.rivals_of(ours.kind, folder) if rival.origin != ours.origin)
+        return any(
+            must_merge(ours, rival, self.counting(folder))
+            for rival in rivals
+            if rival.withdrawn
+            or (self._query.is_living(rival.origin, now) and not self._query.unlisted(rival))
+        )
 
     def whole_folders(self) -> set[str]:
         """Return the folders whose files we cannot publish singly, because we list them as one version."""
@@ -177,7 +190,7 @@ class ShareRecords:
         """Note the files that exist at startup, of which `done` are published, and the renames meanwhile."""
         if self._share.kind == "models":
             self._last_models = {template(record.name): record for record in self._query.listed("models")}
-        self._earlier_folders = {name for name in sources if name.endswith("/")}
+        self._own_folders |= {name for name in sources if name.endswith("/")}
         self.undated -= self._saved_since_first_publication(settling, found, sources)
         ctimes = {signature.ctime for signature in found.values()}
         new_files = {(basename(name), found[name]) for name in found.keys() - sources.keys()}
@@ -248,8 +261,8 @@ class ShareRecords:
             self._last_models[template(record.name)] = record
             self._mtimes[record.name] = 0 if is_leftover else record.life.modified_ns
         if record.life.parts:
-            self._checkpoints[record.name] = file
-        if is_leftover or (record.stamp == LEFTOVER_STAMP and self._fuller_rival(record) is None):
+            self._own_folders = set(filter(self.listed, self._own_folders)) | {record.name}
+        if is_leftover or record.stamp == LEFTOVER_STAMP:
             self._leftovers[record.name] = file, record
 
     def delivered(self, name: str) -> None:
@@ -271,37 +284,6 @@ class ShareRecords:
         self._core.backdate(record, since)
 
     def problems(self) -> list[Problem]:
-        """Return a warning for each of our files that has not displaced another version."""
-        return [*self._leftover_problems(), *islice(self._thinner_problems(), _MAX_WARNINGS)]
-
-    def _fuller_rival(self, ours: Record) -> Record | None:
-        current = self._query.latest(ours.kind, ours.name)
-        return current if current is not None and yields_to(ours.life.parts, ours.size, current) else None
-
-    def _thinner_problems(self) -> Iterator[Problem]:
-        for name, file in list(self._checkpoints.items()):
-            ours = self.listed(name)
-            if ours is None:
-                del self._checkpoints[name]
-            elif why := self._why_outranked(ours):
-                yield problem(
-                    "thinner_checkpoint",
-                    f"this node saved {self._share.folder / file} {why}, which counts instead",
-                    "if several ranks save one checkpoint, see `ringgossip help pipelines`; "
-                    "to make ours count, `ringgossip publish` it",
-                )
-
-    def _why_outranked(self, ours: Record) -> str:
-        """Return why our checkpoint looks like one rank's share of the one that counts; else empty."""
-        rival = self._query.latest(ours.kind, ours.name)
-        if rival is None or rival.root == ours.root:
-            return ""
-        if self._fuller_rival(ours) is not None:
-            return f"without some files of {rival.key.text}"
-        is_simultaneous = abs(rival.life.saved_at - ours.life.saved_at) < _SAME_SAVE
-        return f"at the same time as {rival.key.text}" if is_simultaneous and rival.life.parts else ""
-
-    def _leftover_problems(self) -> list[Problem]:
         """Return a warning for each outdated file from startup that differs from the current version."""
         lines = []
         for name, (file, record) in list(self._leftovers.items()):

@@ -14,12 +14,13 @@ share its syncs and its commit (`rounds.py`).
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from ringgossip._base.durable import sync_file
-from ringgossip.content.checkpoints import is_of_one_rank, step_folder_of
 from ringgossip.content.folders import Listing
-from ringgossip.content.order import is_older
+from ringgossip.content.order import is_older, numbers
+from ringgossip.content.steps import numbered_folders
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, may_append
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -183,7 +184,7 @@ class Delivery:
         if order.published is not None and order.supersedes:
             published = Content.of(order.published)
             has_published = self._ownership.has(self._path, users, published) or self._links_to(published)
-            if has_published and not self._is_of_another_rank():
+            if has_published and not self._has_other_share():
                 return Found(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new)
         return Found(users)
@@ -213,8 +214,8 @@ class Delivery:
             return False  # `ln -sfn` cannot replace a folder.
         return self._ownership.has_behind_link(self._path, content)
 
-    def _is_of_another_rank(self) -> bool:
-        """Return whether the user's folder complements this version, by a rank's file that it lacks."""
+    def _has_other_share(self) -> bool:
+        """Return whether the user's folder has a numbered file that this version lacks, and so may merge."""
         folder = self._folder / self._path
         if not self._record.is_folder or not folder.is_dir():
             return False
@@ -222,7 +223,7 @@ class Delivery:
             arriving = {entry.path for entry, _ in scan(self._order.source.path.resolve())}
         else:
             arriving = {entry.path for entry in self._listing.entries}
-        return any(is_of_one_rank(entry.path) for entry, _ in scan(folder) if entry.path not in arriving)
+        return any(numbers(entry.path) for entry, _ in scan(folder) if entry.path not in arriving)
 
     def _is_left_by_reader(self, users: Signature) -> bool:
         """Return whether this is the empty file that SQLite creates when it opens a missing database."""
@@ -283,9 +284,11 @@ class Delivery:
         inner = name_files(lane.new, self._listing, self._record.life.modified_ns) if self._listing else ()
         is_database = bool(self._content.header) or KINDS[self._record.kind].has_games
         placed = self._batch.place(lane, self._path, found, self._wanted, is_database=is_database)
-        if self._record.kind == "models" and (step := step_folder_of(self._path)):
-            # Programs resume from the folder with the latest mtime, and the newest step often arrives first.
-            set_mtime(self._folder / step, self._record.life.modified_ns)
+        # Programs resume from the folder with the latest mtime, and the newest step often arrives first.
+        for step in numbered_folders(self._record.name)[-1:] if self._record.kind == "models" else ():
+            with suppress(PermissionError):  # The folder is another user's.
+                by_node = self._path.removesuffix(self._record.name.removesuffix("/"))
+                set_mtime(self._folder / by_node / step, self._record.life.modified_ns)
         subfolders = [self._folder / self._path / subfolder for subfolder in inner]
         return placed._replace(unsynced=[*placed.unsynced, *subfolders])
 

@@ -113,6 +113,14 @@ def _backup_path(path: Path, is_superseded: bool = False) -> Path:
     return next(free for free in names if not os.path.lexists(free))
 
 
+def set_aside(path: Path) -> Path:
+    """Rename a user's file or folder to a backup on request, and return that.
+
+    accelerate resumes from the entry whose first number is the highest, hidden or not. So a 0 comes first.
+    """
+    return path.rename(_backup_path(path.with_name(f"0.{path.name}")))
+
+
 def _rescue(taken: Path, path: Path) -> Path:
     """Keep a user's file as a backup, because it cannot return to `path`."""
     backup = taken.rename(_backup_path(path))

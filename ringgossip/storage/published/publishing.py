@@ -105,6 +105,7 @@ class Prepared:
     begun_again: bool = False
     files: tuple[tuple[int, int], ...] = ()  # see `Draft.files`
     parts: bytes = b""  # see `Life.parts`; the publisher adds them
+    file_names: bytes = b""  # likewise
     evidence: Evidence = Evidence.HASHES
     deletion: Deletion = NO_DELETION
 

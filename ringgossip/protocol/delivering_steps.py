@@ -1,0 +1,71 @@
+"""Hold the files of one machine back until a delivery folder can get those of the others in their step."""
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from ringgossip._base.text import names_text
+from ringgossip.content.record import Record
+from ringgossip.content.steps import Step
+
+if TYPE_CHECKING:
+    from ringgossip.protocol.delivering_versions import Folder
+
+
+class Obstacle(NamedTuple):
+    """Why a step is not delivered."""
+
+    step: Step
+    why: str
+    is_final: bool  # No download will remove it.
+
+
+class FolderSteps:
+    """It remembers its answers, so make a new one when the catalog or the copies have changed."""
+
+    def __init__(self, folder: "Folder") -> None:
+        self._folder = folder
+        self._query = folder.query
+        self._obstacles: dict[tuple[Step, bool], Obstacle | None] = {}
+
+    def obstacle(self, record: Record) -> Obstacle | None:
+        """Return why a version must wait for other machines; None if it need not."""
+        step = self._query.steps.of(record)
+        if step is None or self._is_in_place(record):
+            return None
+        question = step, self._query.is_unlisted(record.key)
+        if question not in self._obstacles:
+            is_whole = self._query.steps.is_whole(record, self._has)
+            self._obstacles[question] = None if is_whole else self._why_not_whole(step, record)
+        return self._obstacles[question]
+
+    def _why_not_whole(self, step: Step, record: Record) -> Obstacle | None:
+        if self._query.is_unlisted(record.key):
+            return Obstacle(step, f"{step.folder} was deleted before all of it had arrived", is_final=False)
+        if step.is_partial:
+            return Obstacle(step, step.why_partial(), is_final=True)
+        missing = [file for file in step.saved if not self._has(file)]
+        lost = [file for file in missing if self._query.counting_of([file]) is None]
+        if not lost:
+            return Obstacle(step, f"files of {_authors(missing)} are still to arrive", is_final=False)
+        slot = self._folder.slot_of(record.key)
+        if step.before is None and (slot is None or not self._folder.has_like(slot)):
+            return None  # No step is whole, and a part of one is better than nothing.
+        return Obstacle(
+            step, f"no living node has the files of {_authors(lost)} in {step.folder}", is_final=True
+        )
+
+    def _is_in_place(self, record: Record) -> bool:
+        slot = self._folder.slot_of(record.key)
+        return slot is not None and self._folder.has(slot, record.root.hex())
+
+    def _has(self, newest: Record) -> bool:
+        """Return whether a file is on this node, or is none that this folder takes."""
+        if self._folder.slot_of(newest.key) is None or self._is_in_place(newest):
+            return True
+        if self._query.unlisted(newest):
+            return self._query.visible(newest.key) is not None
+        is_here = self._query.holds(newest) or self._query.has_shared_copy(newest)
+        return is_here or not (self._query.is_ours(newest) or self._query.wanting(newest))
+
+
+def _authors(files: list[Record]) -> str:
+    return names_text(sorted({file.origin for file in files}))

@@ -1,0 +1,64 @@
+"""The author's part of rule 7 of `docs/mirrors.md`: when a folder merges, and when a share ends."""
+
+from collections.abc import Callable, Iterable
+
+from ringgossip.content.parts import lacks_parts
+from ringgossip.content.record import Record
+from ringgossip.content.steps import SAME_STEP, Step, Steps
+from ringgossip.protocol.sharing.replacing import Standing, Verdict
+
+
+def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
+    """Return whether two machines have saved different files into a folder that each lists as one artifact.
+
+    Readers get only the version that counts, so both machines end theirs and send its files singly. The one
+    that notices first keeps `file_names` in its end, because the other may never see its version.
+    """
+    if not (ours.life.file_names and rival.life.file_names):
+        return False
+    if abs(ours.life.saved_at - rival.life.saved_at) > SAME_STEP:
+        return False  # Another run uses the same names.
+    if rival.withdrawn:
+        return True
+    later, earlier = (ours, rival) if counting == ours else (rival, ours)
+    return lacks_parts(later.life.file_names, of=earlier.life.file_names)
+
+
+def step_of_deleted(verdict: Verdict, steps: Steps, is_our_file: Callable[[Record], bool]) -> Step | None:
+    """Return the step that deleted files were in, if other machines have a say in when they go."""
+    step = next(filter(None, map(steps.of, verdict.records)), None)
+    if step is None or not (step.is_joint or step.lacks_files):
+        return None
+    # After a failover, `run-1/` has `step-5.pt` of one trainer and `step-6.pt` of the next.
+    inside = (new for new in verdict.successors if new.name.startswith(step.folder))
+    return None if any(map(is_our_file, inside)) else step
+
+
+def with_other_machines(
+    verdict: Verdict,
+    step: Step,
+    steps: Steps,
+    *,
+    is_in_folder: Callable[[Record], bool],
+    standing_of: Callable[[Iterable[Record]], Standing],
+) -> Verdict:
+    """Judge deleted files of a step by the later steps of all machines, instead of by our own files.
+
+    If each machine rotated its share alone, the loss of one would leave the halves of two steps. The first
+    step of a job that has become smaller stays with the last full one: it is what shows new readers that the
+    steps after it are complete.
+    """
+    needed = [step] * step.is_joint + [step.before] * step.lacks_files
+    if verdict.standing > Standing.SUCCESSOR_UNSENT and not {*verdict.records} <= {*step.saved}:
+        return verdict
+    series = steps.like(step.folder).values()
+    # One seed of a sweep does not replace another.
+    own = (other for other in series if any(new.name.startswith(other.folder) for new in verdict.successors))
+    parents = {other.parent for other in (step, *own)}
+    later = [other for other in series if other.time > step.time and other.parent in parents]
+    full = [other for other in later if all(other.has_all_of(old) for old in filter(None, needed))]
+    if not any(is_in_folder(file) for other in full for file in other.saved):
+        return verdict._replace(standing=Standing.NO_SUCCESSOR)
+    share = [file for file in full[0].saved if file.origin == verdict.records[0].origin] or full[0].saved
+    standing = min(standing_of(other.saved) for other in full)
+    return Verdict(verdict.records, standing, sorted(share, key=lambda file: -file.size))

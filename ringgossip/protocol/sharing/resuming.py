@@ -1,0 +1,99 @@
+"""Where a job can resume: what `wait --all --delivered` restores, leaves out and warns of."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from ringgossip._base.text import names_text
+from ringgossip.content.order import numbers, template
+from ringgossip.content.parts import is_note, is_thinner
+from ringgossip.content.record import Record
+from ringgossip.content.steps import Step, Steps, numbered_folders
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.sharing.usual import Usual, shape_of
+
+_REPORT_AFTER: Final = 10.0  # seconds since the first machine published its share
+
+
+class ResumePoint(NamedTuple):
+    """The last whole step of a job on several machines."""
+
+    step: Step
+    broken: dict[Step, str]  # the steps after it, each with what it lacks
+
+    @property
+    def warning(self) -> str:
+        """Says that the job may not have become smaller on purpose."""
+        step = self.step
+        full = step.before if step.lacks_files else step.before and step.before.before
+        if full is None or not full.is_joint or step.has_all_of(full):
+            return ""
+        return (
+            f"{step.folder} has fewer files than {full.folder}; unless the job has fewer ranks now, use that"
+        )
+
+
+def why_broken(step: Step, is_lost: Callable[[Record], bool]) -> str:
+    """Return why no job can resume from a step; empty if one can."""
+    if step.is_partial:
+        return step.why_partial()
+    is_of_a_job = step.before is not None and (step.is_joint or step.before.is_joint)
+    authors = sorted({file.origin for file in step.saved if is_lost(file)}) if is_of_a_job else []
+    return f"no living node has the files of {names_text(authors)} in {step.folder}" if authors else ""
+
+
+def resume_points(steps: Steps, is_lost: Callable[[Record], bool]) -> Iterator[ResumePoint]:
+    """Yield that of the latest job of each pattern, and those of other jobs whose last step is broken."""
+    for series in steps.jobs():
+        followed = {step.before for step in series}
+        for last in (step for step in series if step not in followed):
+            step = last
+            broken = {}
+            while step.before is not None and (why := why_broken(step, is_lost)):
+                broken[step] = why
+                step = step.before
+            if broken or last is series[-1]:
+                yield ResumePoint(step, broken)
+
+
+def partial_steps(steps: Steps, wall_time: float) -> list[Problem]:
+    """Return a warning for each job whose last step has lacked files for some time."""
+    remedy = "if that machine is lost, see `ringgossip help several-machines`"
+    return [
+        problem("delivery_incomplete", f"{why}, so readers keep {point.step.folder}", remedy)
+        for point in resume_points(steps, is_lost=lambda _: False)
+        for step, why in point.broken.items()
+        if wall_time >= step.time[0] / 1000 + _REPORT_AFTER
+    ]
+
+
+def thinner_saves(models: Iterable[Record]) -> dict[Record, str]:
+    """Return a warning for the files of the last step, if that lacks what the earlier ones have.
+
+    A mirror sends such a save, because the program may have meant it. The steps are told apart by their
+    numbers, so this is a guess, and only warns.
+    """
+    by_step: dict[tuple[str, tuple[int, ...]], list[Record]] = {}
+    for record in models:
+        folder = "".join(numbered_folders(record.name)[-1:])
+        if (step := numbers(folder or record.name)) and not is_note(record.name):
+            by_step.setdefault((template(folder), step), []).append(record)
+    series: dict[str, list[list[Record]]] = {}
+    for pattern, step in sorted(by_step):
+        series.setdefault(pattern, []).append(by_step[pattern, step])
+    warnings: dict[Record, str] = {}
+    for *earlier, last in series.values():
+        if lacking := _lacking(last, earlier):
+            text = f"the step of {last[0].name} lacks {lacking}, so its save may have been interrupted"
+            warnings |= dict.fromkeys(last, text)
+    return warnings
+
+
+def _lacking(last: list[Record], earlier: list[list[Record]]) -> str:
+    usual = Usual()
+    for files in earlier:
+        usual.learn(shape_of(file.name for file in files))
+    shape = shape_of(file.name for file in last)
+    if missing := usual.beside(shape) - shape:
+        return f"the usual {names_text(sorted(missing))}"
+    alike = (old for files in reversed(earlier) for old in files if template(old.name) in shape)
+    return next((f"files of {old.name}" for old in alike if any(is_thinner(new, old) for new in last)), "")
