@@ -136,6 +136,7 @@ def cluster(
     own: Sequence[str] = (),
     prefix: str = "node",
     seed: int = 0,
+    waits_for_members: bool = True,
 ) -> Iterator[list[RunningPeer]]:
     """Run a cluster of `count` peers and yield them once they all see each other.
 
@@ -146,6 +147,7 @@ def cluster(
     - `settle`: seconds to wait before yielding. A self-check measures nothing, so it hardly waits.
     - `prefix`: the start of the names. With another one, new nodes join the cluster of this folder.
     - `seed`: the port of a running peer to join, instead of the first of these.
+    - `waits_for_members`: false if the cluster has other members, so that their number is unknown.
     """
     command = [sys.executable, "-m", "ringgossip"]
     ca = folder / "authority"
@@ -179,7 +181,7 @@ def cluster(
         for number, process in enumerate(processes):
             peers.append(_connect(f"{prefix}-{number}", folder, process, startup_timeout))
         wait_until(
-            lambda: all(_alive(peer) == count + bool(seed) for peer in peers),
+            lambda: not waits_for_members or all(_alive(peer) == count + bool(seed) for peer in peers),
             startup_timeout,
             "the peers to see each other",
         )
