@@ -1,38 +1,35 @@
 """The names on which released behaviour depends. The tables are frozen; the rules of a mirror know no words.
 
 - Which folders are listed as one artifact, and which file completes each.
-- What `newest` counts as one checkpoint.
 - Which files a plain share never sends before their settle time.
 """
 
 import re
 from typing import Final
 
-from ringgossip.content.order import numbers
-
 _METRIC: Final = r"(loss|acc|accuracy|ppl|wer|elo|reward|score)"
+_SCORED: Final = re.compile(
+    rf"best([-_](model|val|eval|{_METRIC}))*[-_=]+\d+\.\d+"
+    rf"|((model|checkpoint|val|eval)[-_])+{_METRIC}[-_=]+\d+\.\d+"
+    r"|\D*\d+\.\d+\.ckpt"  # Lightning's sharded strategies
+)
 _LAST_FILES: Final = {
     re.compile(r"checkpoint-\d+"): "trainer_state.json",  # the Hugging Face Trainer
     re.compile(r"global_step_?\d+"): "",  # DeepSpeed
     re.compile(r"iter_\d{7,}"): "metadata.json",  # Megatron
     re.compile(r"checkpoint_(?!20[2-9]\d-?[01]\d-?[0-3]\d(?<!00)$)\d[\d_.-]*"): "",  # Ray; a day names a run
-    re.compile(rf"best([-_](model|val|eval|{_METRIC}))*[-_=]+\d+\.\d+"): "",  # named after its score
-    re.compile(rf"((model|checkpoint|val|eval)[-_])+{_METRIC}[-_=]+\d+\.\d+"): "",
-    re.compile(r"\D*\d+\.\d+\.ckpt"): "",  # Lightning's sharded strategies, with only a score
+    _SCORED: "",
 }
 # Orbax uses bare numbers, which also name the folders of seeds and jobs. Only this file tells them apart.
 ORBAX_FILE: Final = "_CHECKPOINT_METADATA"
 ORBAX_COMMIT: Final = "commit_success.txt"  # written too shortly before the rename for file times to show it
 SAFETENSORS_TEMPORARY: Final = ".tmp??????"  # has its full size from the start, and outlives a killed save
 
-_STEP: Final = re.compile(r"(?<![a-z])(step|epoch|iter|iteration|checkpoint|ckpt)s?[-_=]?\d", re.IGNORECASE)
 _ONE_STEP: Final = re.compile(
     r"([-_]?(step|epoch|ep|iter|iteration|checkpoint|ckpt)[-_=]?\d+)+", re.IGNORECASE
 )
 _LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
-_RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
 _SHARD_NUMBER: Final = re.compile(r"(rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
-_SHARD: Final = re.compile(r"(rank|shard|part|states?|-of)[-_=]?\d|\.distcp$", re.IGNORECASE)
 
 
 def last_file(folder: str) -> str | None:
@@ -41,29 +38,9 @@ def last_file(folder: str) -> str | None:
     return next((file for pattern, file in _LAST_FILES.items() if pattern.fullmatch(name)), None)
 
 
-def checkpoint_of(name: str) -> str:
-    """Return the outermost checkpoint folder in a name, with its slash; the name itself if it has none."""
-    folders = (name[: slash.end()] for slash in re.finditer("/", name))
-    return next((folder for folder in folders if last_file(folder) is not None), name)
-
-
-def checkpoint_in(folder: str, name: str) -> str:
-    """Return the checkpoint of a name below a folder, which may be one checkpoint or a run with several.
-
-    `run-1/step-5.pth` is a checkpoint, but `epoch-5/rank-1.pth` only a file of one. In doubt it is the
-    folder, because that keeps more. Neither `folder` nor the result ends in a slash.
-    """
-    title = folder.rpartition("/")[2]
-    if _STEP.search(title):
-        return folder
-    path = folder
-    for part in name.removeprefix(folder).strip("/").split("/"):
-        path = f"{path}/{part}"
-        if _SHARD.search(part):
-            break
-        if _STEP.search(part) or (numbers(part) and _RUN.match(title)):
-            return path
-    return folder
+def is_named_after_a_score(folder: str) -> bool:
+    """Return whether a folder is named like `best-0.9`."""
+    return _SCORED.fullmatch(folder.removesuffix("/").rpartition("/")[2]) is not None
 
 
 def is_shard(file: str) -> bool:

@@ -126,7 +126,7 @@ class Steps:
         """Return the step that a listed or ended file is in; None unless that concerns several machines."""
         for folder in numbered_folders(record.name) if record.kind == KIND else ():
             step = self.like(folder).get(folder)
-            if step is not None and (step.is_joint or step.lacks_files or self._job_of_ended(step)):
+            if step is not None and (step.is_joint or step.lacks_files or self.successor_of_ended(step)):
                 return step
         return None
 
@@ -164,13 +164,15 @@ class Steps:
         step = self.of(record)
         if step is None:
             return True
-        if record.name in {end.name for end in step.ended} and (job := self._job_of_ended(step)):
-            # A step that ended without a later one was set aside, and its next attempt must not complete it.
+        if (job := self.successor_of_ended(step)) is not None:
+            # A step that ended before there was a later one was set aside. Its next attempt must not complete it.
             is_rotated = record.withdrawn or record.life.published_at < job.time[0]
-            return is_rotated and job.shape <= _shape(filter(has, [*step.files, *step.ended]))
+            if is_rotated or record not in step.files:
+                return is_rotated and job.shape <= _shape(filter(has, [*step.files, *step.ended]))
         return not step.is_partial and all(map(has, step.saved))
 
-    def _job_of_ended(self, step: Step) -> Step | None:
+    def successor_of_ended(self, step: Step) -> Step | None:
+        """Return the latest whole step of the job, if some files of this one have ended."""
         if not step.ended:
             return None
         patterns = _shape(step.ended).keys()

@@ -31,7 +31,11 @@ class FolderSteps:
         step = self._query.steps.of(record)
         if step is None or self._is_in_place(record):
             return None
-        question = step, self._query.is_unlisted(record.key)
+        has_ended = self._query.is_unlisted(record.key)
+        later = self._query.steps.successor_of_ended(step)
+        if not has_ended and later is not None and later.time > step.time:
+            return None  # The user has kept a part of an old step, such as its weights.
+        question = step, has_ended
         if question not in self._obstacles:
             is_whole = self._query.steps.is_whole(record, self._has)
             self._obstacles[question] = None if is_whole else self._why_not_whole(step, record)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from ringgossip.content.checkpoints import checkpoint_in, last_file
+from ringgossip.content.checkpoints import last_file
+from ringgossip.content.counted import checkpoint_in
 
 
 @pytest.mark.parametrize(

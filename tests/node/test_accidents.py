@@ -309,7 +309,7 @@ async def test_gate_puts_back_what_was_deleted_for_a_killed_save(start: Start, a
     shutil.rmtree(a.work / "models/checkpoint_1")
     await save(a, "models/checkpoint_2/weights")
     good, thin = await a.peer.wait_for_all("models")
-    assert {*full("models/checkpoint_1")} < {*tree(a)} and good.path in thin.warning
+    assert {*full("models/checkpoint_1")} < {*tree(a)} and "checkpoint_1" in thin.warning
     shutil.rmtree(good.path)
     await save(a, *full("models/checkpoint_3"))
     assert await everything(a) == ["checkpoint_2", "checkpoint_3"]
@@ -393,6 +393,8 @@ async def test_expire_ends_what_a_lost_trainer_left_until_it_returns(start: Star
         (b.work / name).unlink()
     await save(b, "models/step-4", "models/step-4.sha256")
     assert await b.peer.expire(b.work / "models") == {"expired": []}
+    await b.stop()  # Otherwise it would end that step by itself, because it has seen it deleted and replaced.
+    await start(b)
     await a.stop(cleanly=True)
     await until_quiet()
     assert "models/a/step-2" in (await b.peer.expire(b.work / "models"))["expired"]

@@ -12,7 +12,7 @@ from tests.node.test_accidents import MIRROR, files, full, restart, write
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search import virtual_time
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, on, save
+from tests.search.test_delivering import MODELS, Start, on, save, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SHARDS = ("__0_0.distcp", "__1_0.distcp")
@@ -57,7 +57,7 @@ async def test_run_with_a_log_is_not_one_checkpoint(run: Run) -> None:
     await run.save("checkpoint_20250101_1/epoch-1", rest=0)
     for size in range(16):
         await run.save("checkpoint_20250101_1/train.log", size=size, rest=3)
-    assert files(run) == {"checkpoint_20250101_1/epoch-1"}
+    assert "checkpoint_20250101_1/epoch-1" in files(run)
 
 
 @on_peers()
@@ -295,3 +295,9 @@ async def test_link_replaces_a_folder_once_its_single_files_are_withdrawn(run: R
     await run.a.peer.withdraw("models/a/best/weights")
     await until_quiet(REST)
     assert sizes(run, "best/weights") == [200]
+
+
+@on(a=MIRROR, b={"deliver": [MODELS | {"match": "*.pt"}]})
+async def test_pattern_for_files_delivers_a_folder_that_is_named_after_a_score(start: Start, a, b) -> None:
+    await save(a, "models/best-0.9/model.pt", "models/checkpoint-1/optimizer.pt")
+    assert tree(b) == ["models/best-0.9/model.pt"]

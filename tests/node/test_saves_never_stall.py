@@ -1,16 +1,19 @@
 """No rule holds a mirror up for good, whatever its programs do. Real peers in virtual time."""
 
+from random import Random
 from unittest.mock import patch
 
 import pytest
 import trio
 
+from ringgossip.protocol.delivering_saves import SaveDeliveries
 from ringgossip.protocol.sharing import saves
 from tests.node.test_accidents import files
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import SLOW, read, write
 from tests.search import virtual_time
 from tests.search.quiet import until_quiet
+from tests.search.test_delivering import MODELS, Start, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 PAIR = ("left", "right")
@@ -284,3 +287,27 @@ async def test_rollback_of_a_save_brings_back_all_its_files(run: Run) -> None:
     await save_pair(run, 3)
     await trio.sleep(5)
     assert steps(run) == [3, 3]
+
+
+@on(
+    a={"share": [MODELS | {"mirror": True}], "bandwidth": SLOW},
+    b={"deliver": [MODELS]},
+    c={"deliver": [MODELS]},
+)
+async def test_drain_hands_over_the_last_whole_save_if_half_of_the_next_was_lost(
+    start: Start, a, b, c
+) -> None:
+    await c.stop()
+    for step, size in ((1, 10), (2, 9_000_000)):
+        await write(a.work / "models", "left", b"%d " % step)
+        await write(a.work / "models", "right", b"%d " % step + Random(step).randbytes(size))
+        await trio.sleep(12)
+    await a.stop()
+    await trio.sleep(60)
+    with patch.object(SaveDeliveries, "to_search", return_value=()):  # It would fetch that save by itself.
+        await start(c)
+        await trio.sleep(10)
+        assert (await b.peer.drain(60)).complete
+        await b.stop()
+    await trio.sleep(30)
+    assert [(c.work / "models" / name).read_bytes()[:1] for name in PAIR] == [b"1", b"1"]

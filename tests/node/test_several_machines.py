@@ -241,3 +241,18 @@ async def test_folders_of_a_plain_share_merge_too(start: Start, a, b, c) -> None
     job = Job("checkpoint_{}")
     await job.save(1, a, b, rest=40)
     assert models(c) == job.files(1, 0, 1)
+
+
+@on(a=MIRROR, b=MIRROR, c=MIRROR)
+async def test_steps_that_follow_each_other_quickly_leave_at_once(start: Start, a, b, c) -> None:
+    job = Job()
+    await c.stop()
+    for step in range(1, 11):
+        await job.save(step, a, b, rest=2)
+    assert {*job.files(10, 0, 1)} <= {*models(b)}
+    await b.stop()
+    await start(c)
+    await c.peer.wait_for_all("models")
+    for step in (11, 12):
+        await job.save(step, a, c, rest=3)
+        assert {*job.files(step, 0, 1)} <= {*models(a)}

@@ -8,6 +8,7 @@ import pytest
 from ringgossip.content.order import mirror_series
 from ringgossip.content.parts import parts_of
 from ringgossip.content.record import Life, Record
+from ringgossip.content.saves import SavedFile, pack_save, pack_successors
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.core import Draft
 from ringgossip.simulation.kernel import VERB
@@ -51,22 +52,22 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("fast", "slow", "slow_author", "folder", "is_one_save"),
+    ("fast", "slow", "slow_author", "is_stated", "is_one_save"),
     [
-        ("s1/step{0}", "s2/step{0}", 0, "", False),
-        ("net/{0}.pt", "optim/{0}.pt", 0, "", True),
-        ("v{0}/{1}1234567.pt", "v{0}/optimizer.pt", 0, "v1/", True),
-        ("step{0}/rank0.pt", "step{0}/rank1.pt", 1, "step1/", True),
-        ("step{0}/state_0.pt", "step{0}/state_1.pt", 1, "step1/", True),
-        ("v50/step{0}_rank0.pt", "v50/step{0}_rank1.pt", 1, "", True),
+        ("s1/step{0}", "s2/step{0}", 0, True, False),
+        ("step{0}/state_0.pt", "step{0}/state_1.pt", 1, True, True),
+        ("step{0}/model.pt", "step{0}/optimizer.pt", 1, True, True),
+        # The ends of 0.6.0 name no successor.
+        ("net/{0}.pt", "optim/{0}.pt", 0, False, True),
+        ("v50/step{0}_rank0.pt", "v50/step{0}_rank1.pt", 1, False, True),
     ],
 )
-def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, folder, is_one_save):
+def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, is_stated, is_one_save):
     world = started(spec("a", KEYS), spec("b"))
     bucket = bucket_of(world)
 
     def save(author: int, pattern: str, step: int) -> Record:
-        name = pattern.format(step, "abcd"[step])
+        name = pattern.format(step)
         content = world.next_content(author, "models", name, MB)
         life = Life(modified_ns=step * 10**9, series=mirror_series("models", name))
         draft = Draft(world.new_number(), "models", name, MB, content.chunk_size, content.root, {}, life=life)
@@ -74,26 +75,29 @@ def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, f
         world.run(20.0)
         return world.publications[draft.ticket].record
 
-    def expire(author: int, record: Record) -> None:
+    def expire(author: int, record: Record, successor: Record) -> None:
         node = world.nodes[author]
-        end = Life(expired=True, series=record.series, folder_length=len(folder))
+        end = Life(expired=True, series=record.series)
+        end = end._replace(partners=pack_successors(record.name, [SavedFile.of(successor)] * is_stated))
         node.give(VERB, 0, node.core.expire, record, end)
         world.run(20.0)
 
     old_fast, old_slow = save(0, fast, 1), save(slow_author, slow, 1)
-    save(0, fast, 2)
+    second = save(0, fast, 2)
     bucket.bytes_per_second = MB / 200
     skipped = save(slow_author, slow, 2)
-    expire(0, old_fast)
-    expire(slow_author, old_slow)
-    save(slow_author, slow, 3)
-    expire(slow_author, skipped)
+    expire(0, old_fast, second)
+    expire(slow_author, old_slow, skipped)
+    if slow_author:
+        save(0, fast, 3)  # Otherwise the second step of a job would not end.
+    expire(slow_author, skipped, save(slow_author, slow, 3))
 
     def has_ended(record: Record) -> bool:
         return any(record.key.hash.hex() in key and key.endswith(".withdrawn") for key in bucket.objects)
 
     assert (has_ended(old_fast), has_ended(old_slow)) == (not is_one_save, False)
-    save(0, fast, 3)
+    if not slow_author:
+        save(0, fast, 3)
     world.run(800.0)
     assert has_ended(old_fast) and has_ended(old_slow)
 
@@ -125,9 +129,14 @@ class SlowLine:
     def save(self, step: int, pattern: str = "step_{}/rank{}.pt", ranks: int = 8) -> list[Record]:
         world = self.world
         tickets = {pattern.format(step, rank): world.new_number() for rank in range(ranks)}
+        contents = {name: world.next_content(0, "models", name, self.SIZE) for name in tickets}
+        self._last = [SavedFile(name, content.root, self.SIZE) for name, content in contents.items()]
+        partners = pack_save(self._last)
         for name, ticket in tickets.items():
-            content = world.next_content(0, "models", name, self.SIZE)
-            life = Life(modified_ns=step * 10**9, series=mirror_series("models", name))
+            content = contents[name]
+            life = Life(
+                modified_ns=step * 10**9, series=mirror_series("models", name), partners=partners[name]
+            )
             draft = Draft(ticket, "models", name, self.SIZE, content.chunk_size, content.root, {}, life=life)
             world.submit(0, draft, content)
         world.run(10.0)
@@ -136,7 +145,7 @@ class SlowLine:
     def expire(self, files: list[Record], *, is_rotated: bool = True) -> None:
         node = self.world.nodes[0]
         for file in files:
-            end = Life(expired=True, series=file.series, folder_length=file.name.find("/") + 1)
+            end = Life(expired=True, series=file.series, partners=pack_successors(file.name, self._last))
             node.give(VERB, 0, node.core.expire, file, end if is_rotated else Life(expired=True))
 
     def restores(self, files: list[Record]) -> bool:

@@ -81,7 +81,8 @@ class SharedFolder:
         self.scanner = Scanner(share, deliveries, sidecars)
         self.settling = Settling(share, self.scanner)
         listed = tuple if names is None else names.records.mirrored
-        self.saves = Saves(self.settling, listed) if share.sends_saves else None
+        node = "" if names is None else names.records.node
+        self.saves = Saves(self.settling, listed, node) if share.sends_saves else None
         self.attempts = Attempts(
             share=share,
             scanner=self.scanner,

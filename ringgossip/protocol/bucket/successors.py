@@ -5,17 +5,18 @@ the old name were withdrawn or pruned there first, a cluster that starts from th
 
 A mirror's end states what replaces it, and the bucket must have that save whole, with the shares of other
 machines (`content/steps.py`). The ends of 0.6.0 and of `newest` rules state nothing. They wait for a later
-name of their series, and for all that their author had published by then: any of it may be the successor.
+name of their series, and for every other file that may be a part of the successor.
 
 Likewise a pointer must not get there before its target.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
+from itertools import filterfalse
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.order import mirror_series, position
+from ringgossip.content.order import is_mirrored, mirror_series, position
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
@@ -24,6 +25,7 @@ from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.protocol.bucket.contents import Contents
 
+_MIRRORED: Final = ""  # the label of all that mirrors list
 _SLACK: Final = 1000  # changes of the catalog, beyond its size, until the index is dropped
 
 
@@ -68,7 +70,7 @@ class Successors:
             return False
         if self._awaits(self._group(end.root if is_renamed else end.series), end, is_renamed=is_renamed):
             return True
-        return end.withdrawn and not is_renamed and self._awaits_earlier_publications(end)
+        return end.withdrawn and not is_renamed and self._awaits_possible_successors(end)
 
     def _awaits_stated_successors(self, end: Record) -> bool:
         """Follow what a mirror says replaces a name, from end to end, until the bucket has one whole save."""
@@ -118,16 +120,15 @@ class Successors:
                     unvisited.append(partner)
         return True
 
-    def _awaits_earlier_publications(self, end: Record) -> bool:
-        earlier = (
-            other
-            for other in self._group(end.origin, with_ends=False)
-            if other.kind == end.kind and other.life.published_at < end.life.published_at
-        )
-        unsent = (
-            other for other in earlier if not (self._has_content(other) or self._catalog.unlisted(other))
-        )
-        return any(map(self._is_held, unsent))
+    def _awaits_possible_successors(self, end: Record) -> bool:
+        """A mirror of 0.6.0 may have replaced a name by any listed file, of any machine of its job."""
+        if _is_rotated(end):
+            possible = self._group(_MIRRORED, with_ends=False)
+        else:
+            own = self._group(end.origin, with_ends=False)
+            possible = (other for other in own if other.life.published_at < end.life.published_at)
+        listed = (other for other in possible if other.kind == end.kind and not self._catalog.unlisted(other))
+        return any(map(self._is_held, filterfalse(self._has_content, listed)))
 
     def _awaits(self, others: Iterable[Record], end: Record, *, is_renamed: bool) -> bool:
         """Return whether some of `others` replace a name, and the bucket has none of those."""
@@ -142,21 +143,11 @@ class Successors:
         return is_awaited
 
     def _has_with_its_step(self, other: Record, end: Record) -> bool:
-        """The file of another rank is of the same series too, and so are those of a half-uploaded folder."""
+        """The file of another rank is of the same series too."""
         step = self._catalog.steps.of(other)
         if step is not None and end.name.startswith(step.folder):
-            return False
-        if folder := end.name[: end.life.folder_length]:
-            later = "".join(f"{part}/" for part in other.name.split("/")[: folder.count("/")])
-            if later == folder or self._count_stored(later, other) < self._count_stored(folder, end):
-                return False
+            return other.origin == end.origin  # Then the steps are files, side by side.
         return self._has_save([other])
-
-    def _count_stored(self, folder: str, like: Record) -> int:
-        files = (file for file in self._group(like.origin) if file.name.startswith(folder))
-        return sum(
-            self._has_content(file) for file in files if file.kind == like.kind and not is_bundle(file)
-        )
 
     def _awaits_new_shards(self, end: Record) -> bool:
         """Return whether a model has expired for one in another number of files, which the bucket lacks."""
@@ -248,4 +239,6 @@ def _is_rotated(end: Record) -> bool:
 
 
 def _labels(record: Record) -> tuple[int | bytes | str, ...]:
-    return (record.series, record.root, record.origin) if record.series else (record.root,)
+    if not record.series:
+        return (record.root,)
+    return record.series, record.root, _MIRRORED if is_mirrored(record) else record.origin

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from ringgossip.config.settings import RetentionRule
-from ringgossip.content.checkpoints import checkpoint_in, checkpoint_of
+from ringgossip.content.counted import checkpoint_in, checkpoint_of
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import Position, mirror_series, position
 from ringgossip.content.parts import BULK

@@ -38,6 +38,7 @@ class ShareRecords:
     def __init__(self, share: ShareFolder, core: PeerCore) -> None:
         self.mirror = Mirror(share, core=core, listed=self.listed)
         self.undated: set[str] = set()  # files from the first scan whose times say nothing about their age
+        self.node = core.name
         self._share = share
         self._core = core
         self._query = core.query

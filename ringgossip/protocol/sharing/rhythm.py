@@ -1,11 +1,12 @@
 """Separate saves that come faster than the settle time, before any is known to be usual.
 
 Such a folder is never quiet, so nothing would ever be learned. But if the same files are overwritten again
-and again, the longest pauses are those between the saves. New names alone show nothing: thirty shards,
-written three seconds apart, look like thirty saves.
+and again, or deleted for new ones, the longest pauses are those between the saves. New names alone show
+nothing: thirty shards, written three seconds apart, look like thirty saves.
 """
 
 from collections import deque
+from collections.abc import Container
 from itertools import pairwise
 from typing import Final
 
@@ -28,7 +29,7 @@ class Rhythm:
         if written:
             self._changes.append((now, written))
 
-    def split(self) -> tuple[Shape, Files] | None:
+    def split(self, present: Container[str]) -> tuple[Shape, Files] | None:
         """Return the shape that has repeated itself, and the files since; None if there is none."""
         longest = max((later - earlier for (earlier, _), (later, _) in pairwise(self._changes)), default=0.0)
         saves: list[Files] = []
@@ -43,7 +44,7 @@ class Rhythm:
         first, second, current = saves[-3:]
         shape = total(second.values())
         # One file that is rewritten all the time is no save. It may be the heartbeat beside one.
-        is_repeated = (
-            len(second) > 1 and shape == total(first.values()) and not first.keys().isdisjoint(second)
-        )
+        is_overwritten = len(second) > 1 and not first.keys().isdisjoint(second)
+        is_rotated = not any(name in present for name in first)
+        is_repeated = shape == total(first.values()) and (is_overwritten or is_rotated)
         return (shape, current) if is_repeated else None

@@ -73,7 +73,10 @@ class Batch(NamedTuple):
 class Saves:
     """Follows the saves in the folder of one mirror. `listed` returns the mirrored records of its kind."""
 
-    def __init__(self, settling: Settling, listed: Callable[[], Iterable[Record]] = tuple) -> None:
+    def __init__(
+        self, settling: Settling, listed: Callable[[], Iterable[Record]] = tuple, node: str = ""
+    ) -> None:
+        self._node = node
         self._settling = settling
         self._marks = settling.scanner
         self._settle = settling.share.settle_seconds
@@ -194,7 +197,7 @@ class Saves:
             self._unsent[name] = self.current
         # A file that is open in two scans is still being written, and not written again.
         self.current.rhythm.note({name: shapes[name] for name in written if name not in self._was_open}, now)
-        if not self.current.sent and (repeated := self.current.rhythm.split()):
+        if not self.current.sent and (repeated := self.current.rhythm.split(self._states)):
             shape, files = repeated
             self._usual.learn(shape)
             self.current = Save(now, now, files={name: files[name] for name in files if name in self._states})
@@ -227,7 +230,7 @@ class Saves:
         return is_waiting and total(written.values()).keys() <= lacking.keys()
 
     def _learn(self, save: Save) -> None:
-        if save.files and not save.cut:
+        if save.files and not (save.cut or save.is_endless):
             self._usual.learn(save.shape)
 
     def _read_catalog(self) -> None:
@@ -241,9 +244,11 @@ class Saves:
             is_whole_folder = record.name.endswith("/") and record.name not in self._states
             if not (is_whole_folder or (habit and (habit.is_log or habit.is_restless))):
                 by_author.setdefault(record.origin, {})[record.name] = record.life.modified_ns
-        for times in by_author.values():
-            saves = [shape_of(self._paths(names)) for names in by_quiet_moments(times, self._settle)]
-            for shape in [shape for shape in saves if not any(map(self._usual.examples, shape))]:
+        # Our own come first. A new machine of a job learns what the shares of the others have in common.
+        for authors in ([by_author.pop(self._node, {})], by_author.values()):
+            saves = (names for times in authors for names in by_quiet_moments(times, self._settle))
+            shapes = (shape_of(self._paths(names)) for names in saves)
+            for shape in [shape for shape in shapes if not any(map(self._usual.examples, shape))]:
                 self._usual.learn(shape)
 
     def _paths(self, names: Iterable[str]) -> list[str]:

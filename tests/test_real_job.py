@@ -1,0 +1,18 @@
+"""A real job under `torchrun` loses a machine, and resumes on a replacement."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SCRIPT = Path(__file__).parents[1] / "benchmarks" / "interrupted_job.py"
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_distributed_checkpoint_resumes_from_a_whole_step():
+    pytest.importorskip("torch.distributed.checkpoint")
+    command = [sys.executable, SCRIPT, "--only", "distributed", "--times", "1"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
