@@ -165,7 +165,7 @@ class Steps:
         if step is None:
             return True
         if (job := self.successor_of_ended(step)) is not None:
-            # A step that ended before there was a later one was set aside. Its next attempt must not complete it.
+            # What ended before there was a later step was set aside. The next attempt must not complete it.
             is_rotated = record.withdrawn or record.life.published_at < job.time[0]
             if is_rotated or record not in step.files:
                 return is_rotated and job.shape <= _shape(filter(has, [*step.files, *step.ended]))
