@@ -19,7 +19,6 @@ from typing import Any
 import torch
 
 WEIGHTS = 1_000_000  # in each of two layers; with Adam's state a checkpoint has 24 MB
-PAUSE = 2.0  # seconds of training between two saves
 _FOREVER = 100_000
 
 
@@ -40,7 +39,9 @@ def adam(model: torch.nn.Module) -> torch.optim.Optimizer:
 class Progress:
     """Reports `resumed STEP`, `saving STEP` and `saved STEP`, one a line."""
 
-    def __init__(self, descriptor: int = 1, *, only_loads: bool = False) -> None:
+    def __init__(self, descriptor: int = 1, *, pause: float = 2.0, only_loads: bool = False) -> None:
+        """`pause` is the seconds of training between two saves."""
+        self._pause = pause
         self._descriptor = descriptor
         self._only_loads = only_loads
         self.step = 0
@@ -58,7 +59,7 @@ class Progress:
             os._exit(0)
 
     def saving(self) -> None:
-        time.sleep(PAUSE)
+        time.sleep(self._pause)
         self.step += 1
         self._report("saving")
 
@@ -234,4 +235,4 @@ def checkpoints(folder: Path) -> list[Path]:
 if __name__ == "__main__":
     torch.set_num_threads(1)
     top = Path(sys.argv[2])
-    globals()[sys.argv[1]](top, next(iter(checkpoints(top)), None), Progress())
+    globals()[sys.argv[1]](top, next(iter(checkpoints(top)), None), Progress(pause=float(sys.argv[3])))

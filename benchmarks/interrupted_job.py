@@ -2,7 +2,7 @@
 """Lose one machine of a real job under `torchrun`, and resume the unchanged program on a replacement.
 
 Two ranks with gloo, on loopback, each have a folder and a peer with default settings. The job saves 24 MB
-every two seconds, and keeps one checkpoint. At a random moment, half of them within a save, one machine is
+every eight seconds, and keeps one checkpoint. At a random moment, half of them within a save, one machine is
 killed and its disk deleted. Both machines then run `wait --all --delivered --set-aside`, and the job starts
 again. The exit code is 1 unless both ranks resume from the same whole step, at most two behind the last that
 the job had finished.
@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
+from typing import NamedTuple
 
 from _cluster import family, free_port, scratch, table, wait_until
 from _machines import Machine, Machines
@@ -31,13 +32,23 @@ _MAX_BEHIND = 2
 _TIMEOUT = 600.0
 
 
+class Program(NamedTuple):
+    name: str
+    pause: float
+
+
 class Rank:
     """One `torchrun`, and what its worker has reported."""
 
-    def __init__(self, program: str, machine: Machine, rank: int, port: int, log: Path) -> None:
+    def __init__(self, program: Program, machine: Machine, rank: int, port: int, log: Path) -> None:
         self._log = log
         job = ["--nnodes=2", f"--node-rank={rank}", "--master-addr=127.0.0.1", f"--master-port={port}"]
-        script = [str(Path(__file__).with_name("_trainers.py")), program, str(machine.folder)]
+        script = [
+            str(Path(__file__).with_name("_trainers.py")),
+            program.name,
+            str(machine.folder),
+            str(program.pause),
+        ]
         environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
         with log.open("wb") as output:
             command = [sys.executable, "-m", "torch.distributed.run", *job, *script]
@@ -64,7 +75,7 @@ class Rank:
 
 
 @contextmanager
-def job(program: str, machines: list[Machine], top: Path) -> Iterator[list[Rank]]:
+def job(program: Program, machines: list[Machine], top: Path) -> Iterator[list[Rank]]:
     port = free_port()
     ranks = [Rank(program, machine, at, port, top / f"rank-{at}.log") for at, machine in enumerate(machines)]
     try:
@@ -76,7 +87,7 @@ def job(program: str, machines: list[Machine], top: Path) -> Iterator[list[Rank]
             rank.kill()
 
 
-def interrupt(program: str, times: int, rng: random.Random, where: str | None) -> Iterator[int]:
+def interrupt(program: Program, times: int, rng: random.Random, where: str | None) -> Iterator[int]:
     """Yield, for each loss, how many steps the job had to repeat."""
     with scratch(where) as top, Machines(top) as cluster:
         machines = [cluster.rent(), cluster.rent()]
@@ -92,8 +103,8 @@ def interrupt(program: str, times: int, rng: random.Random, where: str | None) -
                     return
                 # A peer that has seen no save yet waits for a quiet moment, or a minute.
                 wait_until(lambda: has_step_of_both(cluster.player), _TIMEOUT, "a first step", pause=0.5)
-                ranks[0].until("saving", max(resumed, ranks[0].last("saved")) + rng.randint(2, 4))
-                time.sleep(rng.uniform(0, rng.choice((0.3, 2.0))))
+                ranks[0].until("saving", max(resumed, ranks[0].last("saved")) + rng.randint(1, 3))
+                time.sleep(rng.uniform(0, rng.choice((0.3, program.pause))))
                 lost = rng.randrange(2)
                 ranks[lost].kill()
                 machines[lost].lose()
@@ -102,7 +113,9 @@ def interrupt(program: str, times: int, rng: random.Random, where: str | None) -
             machines[lost] = cluster.rent()
             for wait in [machine.wait("--set-aside") for machine in machines]:
                 said = wait.communicate()[1]
-                print(f"{program}, rank {lost} lost after step {finished}: {said.strip()}", file=sys.stderr)
+                print(
+                    f"{program.name}, rank {lost} lost after step {finished}: {said.strip()}", file=sys.stderr
+                )
                 if wait.returncode:
                     raise SystemExit("wait has failed")
 
@@ -118,6 +131,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", choices=PROGRAMS)
     parser.add_argument("--times", type=int, default=10)
+    parser.add_argument("--pause", type=float, default=8.0, help="seconds between two saves")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--dir", help="where to put the machines' disks")
     parser.add_argument("--quick", action="store_true", help="do nothing: a slow test runs this script")
@@ -128,7 +142,11 @@ def main() -> None:
     rows = []
     has_failed = False
     for program in [options.only] if options.only else PROGRAMS:
-        behind = list(interrupt(program, options.times, random.Random(options.seed), options.dir))
+        behind = list(
+            interrupt(
+                Program(program, options.pause), options.times, random.Random(options.seed), options.dir
+            )
+        )
         rows.append([program, str(len(behind)), " ".join(map(str, behind))])
         has_failed |= max(behind) > _MAX_BEHIND
     print(table(["program", "resumed", "steps repeated"], rows))

@@ -2,7 +2,8 @@
 
 Such a folder is never quiet, so nothing would ever be learned. But if the same files are overwritten again
 and again, or deleted for new ones, the longest pauses are those between the saves. New names alone show
-nothing: thirty shards, written three seconds apart, look like thirty saves.
+nothing: thirty shards, written three seconds apart, look like thirty saves. Only a folder that is one
+artifact is known to be a save of its own.
 """
 
 from collections import deque
@@ -46,5 +47,6 @@ class Rhythm:
         # One file that is rewritten all the time is no save. It may be the heartbeat beside one.
         is_overwritten = len(second) > 1 and not first.keys().isdisjoint(second)
         is_rotated = not any(name in present for name in first)
-        is_repeated = shape == total(first.values()) and (is_overwritten or is_rotated)
+        are_checkpoints = first.keys().isdisjoint(second) and all(name.endswith("/") for name in second)
+        is_repeated = shape == total(first.values()) and (is_overwritten or is_rotated or are_checkpoints)
         return (shape, current) if is_repeated else None

@@ -390,7 +390,9 @@ class Saves:
         oldest = min(self._settling.seen[name].changed_at for name in due)
         is_draining = self._settling.flushed_at >= oldest and now >= self._settling.flushed_at + self._settle
         is_never_quiet = now - self.current.changed_at < self._settle
-        is_late = now >= max(self.current.began_at + LONGEST_WAIT, self.current.sent_at + self._settle)
+        # On a busy machine, each scan may come so late that it seems to begin a new save.
+        began_at = min(self.current.began_at, oldest)
+        is_late = now >= max(began_at + LONGEST_WAIT, self._last_sent.sent_at + self._settle)
         return is_never_quiet and (is_draining or is_late)
 
     def _finished_among(self, due: list[str], now: float) -> list[str]:
