@@ -127,3 +127,19 @@ def test_damage_is_found_in_a_recycled_snapshot_too(author):
         author.publish()
     assert author.store.snapshots.recycled == 1
     assert read_all(author.store, author.newest) == good
+
+
+def test_snapshot_without_a_change_leaves_its_file_for_the_next(tmp_path):
+    helper, source = Helper(), tmp_path / "games.db"
+    with closing(sqlite3.connect(source)) as database, database:
+        database.execute("CREATE TABLE games(game_id INTEGER PRIMARY KEY, body)")
+        database.executemany("INSERT INTO games VALUES(?, randomblob(40000))", zip(range(20)))
+    with Store.open(tmp_path / "data", helper=lambda: helper) as store:
+        author = Author(store, source)
+        for game in range(3):
+            author.commit_and_publish(game)
+        os.utime(source, (1, 1))
+        store.discard(store.prepare("games", source, source.name, recycle=True))
+        recycled = helper.recycled
+        assert author.commit_and_publish(5).read_bytes()[100:] == source.read_bytes()[100:]
+        assert helper.recycled == recycled + 1

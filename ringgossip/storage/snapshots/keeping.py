@@ -60,6 +60,7 @@ CHANGES_FROM: Final = 256 * 2**20
 _ALLOWED_SECONDS: Final = 600.0  # How long `allow_overlays` lasts; a holder may restart meanwhile.
 # Overlays end only if this many snapshots would not make the disk tight, or the next would soon be given up.
 _RETURN_FACTOR: Final = 2
+_TWIN: Final = b"twin of "  # with a root, the token of a full file that equals the snapshot with that root
 _MAX_ALLOWED: Final = 1 << 16
 _MAX_SPARES: Final = 4  # An estimate: few nodes write more large databases than this at a time.
 
@@ -85,7 +86,7 @@ class _Spare:
     base: bytes
     hashes: bytes  # its chunk hashes; empty if the file may have been modified
     signature: Signature
-    since: float
+    until: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,6 +242,8 @@ class LiveDatabases:
                 mark = str(temporary).encode()
                 self._recycle(before, mark)
                 recycled = self._take_spare(mark, temporary)
+                if recycled is None:
+                    recycled = self._take_spare(_TWIN + before, temporary)
                 self._drop_spares(mark)
                 if recycled is None:
                     raise _NoEarlierFile
@@ -375,9 +378,19 @@ class LiveDatabases:
                 self._held_bases[place] = base
 
     def forget(self, snapshot: Snapshot) -> None:
-        """Delete a snapshot that was not kept."""
+        """Give up a snapshot whose content we hold already.
+
+        A checkpoint after a published commit causes that. Without the recycled file, the next game would cost
+        a full copy, so the file stays as long as the version that it replaced would have.
+        """
         self._release(snapshot.base)
-        remove(snapshot.path)
+        manifest = snapshot.manifest
+        if snapshot.fresh is None or snapshot.own is not None:
+            remove(snapshot.path)
+            return
+        found = Signature.of(snapshot.path.lstat())
+        until = monotonic() + PREVIOUS_SECONDS
+        self._add_spare(snapshot.path, _Spare(_TWIN + manifest.root, manifest.hashes, found, until))
 
     def _release(self, base: Place | None) -> None:
         if base is not None:
@@ -406,11 +419,14 @@ class LiveDatabases:
             place.path.rename(path)
         except (OSError, StoreError):
             return False
-        self._spares[path] = _Spare(base, hashes, place.signature, monotonic())
+        self._add_spare(path, _Spare(base, hashes, place.signature, monotonic() + IDLE_SECONDS))
+        return True
+
+    def _add_spare(self, path: Path, spare: _Spare) -> None:
+        self._spares[path] = spare
         while len(self._spares) > _MAX_SPARES:
             with contextlib.suppress(OSError):
                 remove(self._spares.popitem(last=False)[0])
-        return True
 
     def _trusted_hashes(self, place: Place) -> bytes:
         """Return a file's chunk hashes; empty if it may have been modified."""
@@ -424,7 +440,7 @@ class LiveDatabases:
     def expire_spares(self) -> None:
         """Delete the files that no snapshot has recycled in time, or whose room is needed."""
         for spare in list(self._spares.values()):
-            if monotonic() >= spare.since + IDLE_SECONDS or not self.space.allows_reserve():
+            if monotonic() >= spare.until or not self.space.allows_reserve():
                 self._drop_spares(spare.base)
 
     def _drop_spares(self, base: bytes) -> None:
