@@ -122,4 +122,4 @@ class Stopping:
         ]:
             level = "warning" if self._monitor.lacks_possible_copies() else "info"
             emit(f"leaving with too few copies elsewhere of {names_text(few)}", level)
-        return sorted({*left, *unpublished, *unknown, *for_others, *changed})
+        return sorted({*left, *bare, *unpublished, *unknown, *for_others, *changed})

@@ -495,9 +495,11 @@ class Steps:
         elsewhere = labels_in(*self._others(machine), *(other.work for other in others))
         last_copies = before - elsewhere - labels_in(machine.work)
         with _logged() as lines:
-            await peer.hand_over(lambda text, level: said.append(text))
+            left_behind = await peer.hand_over(lambda text, level: said.append(text))
         said += [line for line in lines if line.startswith(f"{_UNPUBLISHED} {machine.work}/")]
         log.info("%s handed over: %s", machine.name, said)
+        is_named = any(text.startswith(("leaving, and", "leaving before")) for text in said)
+        assert left_behind or not is_named, "`ringgossip stop` would say that nothing stayed behind"
         codes = {one["code"] for one in peer.status()["problems"]}
         if "not_published" in codes or any(text.startswith(("leaving", _UNPUBLISHED)) for text in said):
             return False
