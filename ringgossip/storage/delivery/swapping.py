@@ -118,7 +118,8 @@ def set_aside(path: Path) -> Path:
 
     accelerate resumes from the entry whose first number is the highest, hidden or not. So a 0 comes first.
     """
-    return path.rename(_backup_path(path.with_name(f"0.{path.name}")))
+    _move(path, backup := _backup_path(path.with_name(f"0.{path.name}")))
+    return backup
 
 
 def _rescue(taken: Path, path: Path) -> Path:
