@@ -186,7 +186,8 @@ class Steps:
         """List the delivered databases once, or the machine's `own`; then connect to each several `times`."""
         losses = machine.losses
         folder = (machine.work if keys.get("own") else machine.inbox) / "games"
-        listed = {path: games for path in files_in(folder) if (games := labels_in(path))}
+        databases = (path for path in files_in(folder) if ".jsonl" not in path.suffixes)
+        listed = {path: games for path in databases if (games := labels_in(path))}
 
         async def connect(path: Path) -> None:
             is_renamed = any(len(self._history.items[label].names) > 1 for label in listed[path])
