@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 Value = str | int | float | bool
 Conditions = tuple[tuple[str, Value], ...]  # metadata that must be equal, as sorted (key, value) pairs
@@ -37,6 +37,25 @@ def globs_of(match: Globs) -> tuple[str, ...]:
 def fits(name: str, match: Globs) -> bool:
     """Return whether a name fits any pattern of a `match:`. A folder's trailing `/` does not matter."""
     return any(fnmatchcase(name.removesuffix("/"), glob.removesuffix("/")) for glob in globs_of(match))
+
+
+_METRIC: Final = r"(loss|acc|accuracy|ppl|wer|elo|reward|score)"
+SCORED_FOLDER: Final = re.compile(
+    rf"best([-_](model|val|eval|{_METRIC}))*[-_=]+\d+\.\d+"
+    rf"|((model|checkpoint|val|eval)[-_])+{_METRIC}[-_=]+\d+\.\d+"
+    r"|\D*\d+\.\d+\.ckpt"  # Lightning's sharded strategies
+)
+
+
+def fits_inside(name: str, match: Globs) -> bool:
+    """Return whether a `match:` may mean a file in a checkpoint folder that is named after its score.
+
+    `*.pt` has always delivered `best-0.9/model.pt`, which now travels with its folder.
+    """
+    folder = name.removesuffix("/")
+    if SCORED_FOLDER.fullmatch(folder.rpartition("/")[2]) is None:
+        return False
+    return any(fits(f"{folder}/{glob.rpartition('/')[2]}", glob) for glob in globs_of(match))
 
 
 class Filter(NamedTuple):

@@ -39,9 +39,8 @@ from ringgossip.config.values import (
     whole,
 )
 from ringgossip.config.wants import FILTERS, WANTS, split_wants
-from ringgossip.content.checkpoints import is_named_after_a_score
 from ringgossip.errors import UsageError
-from ringgossip.filters import Filter, Globs, fits, globs_of
+from ringgossip.filters import Filter, Globs, fits, fits_inside
 from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
@@ -246,14 +245,9 @@ class DeliverRule:
 
     def matches(self, kind: str, name: str) -> bool:
         """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""
-        return kind == self.kind and (fits(name, self.match) or self._matches_inside(name))
-
-    def _matches_inside(self, name: str) -> bool:
-        """`*.pt` has always delivered `best-0.9/model.pt`, which now travels with its folder."""
-        if self.kind != "models" or not is_named_after_a_score(name):
+        if kind != self.kind:
             return False
-        inner = (f"{name.removesuffix('/')}/{glob.rpartition('/')[2]}" for glob in globs_of(self.match))
-        return any(fits(path, self.match) for path in inner)
+        return fits(name, self.match) or (kind == "models" and fits_inside(name, self.match))
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "folder", self.folder.absolute())

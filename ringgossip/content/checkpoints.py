@@ -7,18 +7,14 @@
 import re
 from typing import Final
 
-_METRIC: Final = r"(loss|acc|accuracy|ppl|wer|elo|reward|score)"
-_SCORED: Final = re.compile(
-    rf"best([-_](model|val|eval|{_METRIC}))*[-_=]+\d+\.\d+"
-    rf"|((model|checkpoint|val|eval)[-_])+{_METRIC}[-_=]+\d+\.\d+"
-    r"|\D*\d+\.\d+\.ckpt"  # Lightning's sharded strategies
-)
+from ringgossip.filters import SCORED_FOLDER
+
 _LAST_FILES: Final = {
     re.compile(r"checkpoint-\d+"): "trainer_state.json",  # the Hugging Face Trainer
     re.compile(r"global_step_?\d+"): "",  # DeepSpeed
     re.compile(r"iter_\d{7,}"): "metadata.json",  # Megatron
     re.compile(r"checkpoint_(?!20[2-9]\d-?[01]\d-?[0-3]\d(?<!00)$)\d[\d_.-]*"): "",  # Ray; a day names a run
-    _SCORED: "",
+    SCORED_FOLDER: "",
 }
 # Orbax uses bare numbers, which also name the folders of seeds and jobs. Only this file tells them apart.
 ORBAX_FILE: Final = "_CHECKPOINT_METADATA"
@@ -36,11 +32,6 @@ def last_file(folder: str) -> str | None:
     """Return the file that completes a checkpoint folder: "" if none does, None for any other folder."""
     name = folder.removesuffix("/").rpartition("/")[2]
     return next((file for pattern, file in _LAST_FILES.items() if pattern.fullmatch(name)), None)
-
-
-def is_named_after_a_score(folder: str) -> bool:
-    """Return whether a folder is named like `best-0.9`."""
-    return _SCORED.fullmatch(folder.removesuffix("/").rpartition("/")[2]) is not None
 
 
 def is_shard(file: str) -> bool:

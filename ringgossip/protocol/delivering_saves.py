@@ -30,8 +30,8 @@ from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.content.steps import numbered_folders
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
-from ringgossip.protocol.delivering_steps import FolderSteps
-from ringgossip.protocol.delivering_versions import Folder, FolderVersions
+from ringgossip.protocol.delivering_steps import Folder, FolderSteps
+from ringgossip.protocol.delivering_versions import FolderVersions
 
 _SEARCH: Final = Backoff(5.0, 600.0)  # A search may cost requests to the bucket.
 _TORN_SECONDS: Final = 60.0  # until a file gives up on a whole save

@@ -1,13 +1,31 @@
 """Hold the files of one machine back until a delivery folder can get those of the others in their step."""
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from ringgossip._base.text import names_text
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.steps import Step
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.peer.queries import Queries
 
-if TYPE_CHECKING:
-    from ringgossip.protocol.delivering_versions import Folder
+
+class Folder(Protocol):
+    """What these lookups and their callers need of a `Planner`."""
+
+    query: Queries
+
+    def slot_of(self, key: ArtifactKey) -> Slot | None: ...
+
+    def entry(self, slot: Slot) -> Entry | None: ...
+
+    def has(self, slot: Slot, root: str) -> bool: ...
+
+    def has_like(self, slot: Slot) -> bool: ...
+
+    def stays_away(self, slot: Slot, record: Record) -> bool: ...
+
+    def schedule(self, slot: Slot) -> None: ...
 
 
 class Obstacle(NamedTuple):
@@ -21,7 +39,7 @@ class Obstacle(NamedTuple):
 class FolderSteps:
     """It remembers its answers, so make a new one when the catalog or the copies have changed."""
 
-    def __init__(self, folder: "Folder") -> None:
+    def __init__(self, folder: Folder) -> None:
         self._folder = folder
         self._query = folder.query
         self._obstacles: dict[tuple[Step, bool], Obstacle | None] = {}

@@ -3,35 +3,14 @@
 from collections.abc import Callable
 from functools import cached_property
 from itertools import filterfalse
-from typing import Protocol
 
 from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import Partners, WholeSaves, partners_of
 from ringgossip.content.shards import index_of, partners_by_index
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
-from ringgossip.protocol.delivering_steps import FolderSteps, Obstacle
-from ringgossip.protocol.peer.queries import Queries
-
-
-class Folder(Protocol):
-    """What these lookups and their callers need of a `Planner`."""
-
-    query: Queries
-
-    def slot_of(self, key: ArtifactKey) -> Slot | None: ...
-
-    def entry(self, slot: Slot) -> Entry | None: ...
-
-    def has(self, slot: Slot, root: str) -> bool: ...
-
-    def has_like(self, slot: Slot) -> bool: ...
-
-    def stays_away(self, slot: Slot, record: Record) -> bool: ...
-
-    def schedule(self, slot: Slot) -> None: ...
+from ringgossip.protocol.delivering_steps import Folder, FolderSteps, Obstacle
 
 
 class FolderVersions:

@@ -128,7 +128,7 @@ def test_names_that_differ_only_in_case_would_share_a_folder(tmp_path: Path) -> 
 
 
 def test_enrolling_without_an_authority_says_what_is_missing(tmp_path: Path) -> None:
-    with pytest.raises(CredentialsError, match=r"authority\.key is missing.*ringgossip init"):
+    with pytest.raises(CredentialsError, match=r"authority\.key is missing.*ringgossip start"):
         enroll(tmp_path / "nowhere", "alice")
 
 
@@ -183,5 +183,5 @@ def test_name_that_was_never_enrolled_cannot_be_retired(tmp_path: Path) -> None:
     enroll(tmp_path / "cluster", "gpu-1")
     with pytest.raises(CredentialsError, match="did you mean 'gpu-1'"):
         retire(tmp_path / "cluster", "gpu1")
-    with pytest.raises(CredentialsError, match="made by `ringgossip init`"):
+    with pytest.raises(CredentialsError, match="there is no authority in"):
         retire(tmp_path / "elsewhere", "gpu-1")
