@@ -22,13 +22,13 @@ from typing import Final, Protocol
 from ringgossip._base.text import names_text
 from ringgossip.content.order import is_mirrored, template
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
 
 KIND: Final = (
     "models"  # The players of one generation fill a folder of data too, but need none of the others.
 )
-SAME_STEP: Final = 600_000  # milliseconds within which all machines of a job finish a step
-_SAME_SHARE: Final = 60_000  # the same for the ranks of one machine
+SAME_STEP: Final = 600_000  # milliseconds within which all ranks of a job finish a step
 _TOO_SOON_TO_REACT: Final = 5_000  # milliseconds after a publication
 
 
@@ -189,7 +189,7 @@ class Steps:
 
     def _new_step(self, folder: str, records: list[Record]) -> Step | None:
         listed = [record for record in records if not self._catalog.unlisted(record)]
-        if _is_a_run(folder, listed):
+        if _is_a_run(folder, listed) or _has_rotation(folder, records):
             return None
         files = [record for record in listed if self._catalog.latest(KIND, record.name) == record]
         names = {record.name for record in files}
@@ -244,14 +244,15 @@ def _without_additions(files: list[Record]) -> set[Record]:
 
     saved: set[Record] = set()
     patterns: set[str] = set()
-    first_published = min((file.life.published_at for file in files), default=0)
-    for _, group in groupby(sorted(files, key=publication), publication):
+    published_at = min((file.life.published_at for file in files), default=0)  # of the last that counts
+    for (at, _), group in groupby(sorted(files, key=publication), publication):
         together = list(group)
-        delay = min(file.life.saved_at for file in together) - first_published
+        delay = min(file.life.saved_at for file in together) - published_at
         is_alike = not patterns.isdisjoint(_shape(together))
         if delay <= (SAME_STEP if is_alike else _TOO_SOON_TO_REACT):
             saved.update(together)
             patterns.update(_shape(together))
+            published_at = at
     return saved
 
 
@@ -263,11 +264,19 @@ def _is_a_run(folder: str, files: list[Record]) -> bool:
         times.setdefault(template(file.name), {}).setdefault(file.origin, []).append(file.life.saved_at)
         below = numbered_folders(file.name.removeprefix(folder))
         inner.setdefault(below[0] if below else "", []).append(file)
-    if any(max(own) - min(own) > _SAME_SHARE for authors in times.values() for own in authors.values()):
+    if any(max(own) - min(own) > SAME_STEP for authors in times.values() for own in authors.values()):
         return True
-    # A step may have joint folders in it too, but of several patterns: `model_0/` and `optimizer_0/`.
+    # A step may have joint folders in it too: `model_0/` and `optimizer_0/`. But they leave together.
     joint = {template(below) for below, together in inner.items() if _is_joint(together)}
-    return len(joint) == 1 and "" not in joint
+    departures = {(template(below), min(file.life.published_at for file in inner[below])) for below in inner}
+    counts = Counter(pattern for pattern, _ in departures)
+    return (len(joint) == 1 and "" not in joint) or any(counts[pattern] > 1 for pattern in joint)
+
+
+def _has_rotation(folder: str, records: list[Record]) -> bool:
+    """Return whether a deleted file was replaced by another in the same folder, as happens only in a run."""
+    successors = (name for end in records if end.withdrawn for name in partners_of(end))
+    return any(name.startswith(folder) for name in successors)
 
 
 def _linked(steps: list[Step]) -> dict[str, Step]:

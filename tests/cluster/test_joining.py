@@ -143,7 +143,7 @@ def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: P
         [sys.executable, "-m", "ringgossip", "members", "--data", machine.data],
         capture_output=True, text=True, timeout=60, check=True,
     ).stdout  # fmt: skip
-    assert f"{machine.name} ({socket.gethostname()})" in shown
+    assert f"{socket.gethostname()} ({machine.name})" in shown
     cluster.meet(one, two, machine)
 
     # It downloads and publishes like any other member.

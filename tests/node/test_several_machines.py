@@ -120,17 +120,47 @@ async def test_step_whose_upload_was_cut_off_is_no_resume_point(start: Start, a,
     assert models(a) == models(c) == job.files(1, 0, 1)
 
 
+@pytest.mark.parametrize("loses_its_author", [False, True])
+def test_pointer_waits_for_its_step_and_is_taken_back_with_it(tmp_path, loses_its_author):
+    @on(a=MIRROR, b=MIRROR, c=READER)
+    async def story(start: Start, a, b, c) -> None:
+        job = Job()
+        for step, second in ((1, b), (2, b), (3, None)):
+            await job.save(step, a, second, rest=0)
+            write(a, "latest", b"step-%d" % step)
+            await trio.sleep(70 if second is None else 20)
+        assert (c.work / "models/latest").read_text() == "step-2"
+        lost, survivor = (a, b) if loses_its_author else (b, a)
+        await lost.stop()
+        await survivor.peer.wait_for_all("models", set_aside=True)
+        await trio.sleep(10)
+        assert [(node.work / "models/latest").read_text() for node in (survivor, c)] == ["step-2"] * 2
+
+    story(tmp_path)
+
+
 @on(a=MIRROR, b=MIRROR, c=READER)
-async def test_pointer_waits_for_its_step_and_is_taken_back_with_it(start: Start, a, b, c) -> None:
-    job = Job()
-    for step, second in ((1, b), (2, b), (3, None)):
-        await job.save(step, a, second, rest=0)
-        write(a, "latest", b"step-%d" % step)
-        await trio.sleep(90)
-    assert (c.work / "models/latest").read_text() == "step-2"
-    await b.stop()
-    await a.peer.wait_for_all("models", set_aside=True)
-    assert (a.work / "models/latest").read_text() == "step-2"
+async def test_files_beside_the_steps_do_not_make_their_run_one_step(start: Start, a, b, c) -> None:
+    job = Job("gpt2/step-{}")
+    write(a, "gpt2/arguments_0")
+    write(b, "gpt2/arguments_1")
+    await job.save(1, a, b)
+    await job.save(2, a, None)
+    assert models(c) == ["gpt2/arguments_0", "gpt2/arguments_1", *job.files(1, 0, 1)]
+
+
+@on(a=MIRROR, b=MIRROR, c=READER)
+async def test_step_needs_the_files_that_a_slow_save_writes_last(start: Start, a, b, c) -> None:
+    for step in (1, 2):
+        write(a, f"step-{step}/shard_0")
+        await trio.sleep(70)
+        write(a, f"step-{step}/shard_1")
+        write(b, f"step-{step}/shard_2")
+        await trio.sleep(2)
+        if step == 1:
+            write(a, "step-1/index")
+        await trio.sleep(70)
+    assert models(c) == [f"step-1/{name}" for name in ("index", "shard_0", "shard_1", "shard_2")]
 
 
 @on(a=MIRROR, b=MIRROR, c=READER, d=READER)

@@ -96,17 +96,17 @@ class OwnSteps:
         ]
 
     def overwritten_for(self, step: Step) -> list[tuple[Path, Record]]:
-        """Return our files outside a step that its save has overwritten, such as `latest`."""
-        ours = (file for file in step.files if self._query.is_ours(file))
-        outside = {name for file in ours for name in partners_of(file) if not name.startswith(step.folder)}
+        """Return the files outside a step that its save has overwritten, such as `latest`."""
+        files = self._ours_to_end(step)
+        outside = {name for file in files for name in partners_of(file) if not name.startswith(step.folder)}
         records = filter(None, (self._query.latest(KIND, name) for name in sorted(outside)))
+        authors = {file.origin for file in files}
         return [
             (mirror.share.folder / record.name, record)
             for record in records
-            if self._query.is_ours(record) and record.sequence > record.life.since + 1
+            if record.origin in authors and record.sequence > record.life.since + 1
             if any(name.startswith(step.folder) for name in partners_of(record))
-            for mirror in self._mirrors
-            if record.name in mirror.settling.seen
+            for mirror in self._mirrors[:1]
         ]
 
 

@@ -231,30 +231,30 @@ class VersionVerbs:
         reasons = "; ".join(dict.fromkeys([*point.broken.values(), *here.values()]))
         notes = [f"{reasons}, so the last whole step is {point.step.folder}"] if reasons else []
         if set_aside:
-            pointers = [file for step in point.broken for file in steps.overwritten_for(step)]
+            # These go first: once the step has ended, nothing would keep its `latest` from readers.
+            for path, later in [file for step in point.broken for file in steps.overwritten_for(step)]:
+                notes.append(await self._take_back(steps, path, later, point, deadline))
             backups = await steps.set_aside(point, list(here), deadline)
             notes += (f"{path} is now {backup.name}" for path, backup in backups.items())
-            notes += [await self._take_back(steps, path, ours, point, deadline) for path, ours in pointers]
         elif here:
             paths = names_text(list(map(str, here)))
             notes.append(f"your program may pick {paths}: move that away, or wait with --set-aside")
         return "; ".join(filter(None, [*notes, point.warning]))
 
     async def _take_back(
-        self, steps: OwnSteps, path: Path, ours: Record, point: ResumePoint, deadline: float
+        self, steps: OwnSteps, path: Path, later: Record, point: ResumePoint, deadline: float
     ) -> str:
         """Give a file such as `latest` the content that it had in the last whole step."""
-        known = await self._engine.request(VersionsRequest(ours.kind, ours.name, None))
-        for version, _ in known:
-            if any(name.startswith(point.step.folder) for name in partners_of(version)):
-                backup = await steps.rename(path)
-                request = RollbackRequest(
-                    ours.kind, ours.name, version.sequence, version.origin, _until(deadline)
-                )
+        kind, _, name = later.key
+        for version, _ in await self._engine.request(VersionsRequest(kind, name, None)):
+            if any(partner.startswith(point.step.folder) for partner in partners_of(version)):
+                if self._query.is_ours(later) and await trio.Path(path).exists():
+                    await steps.rename(path)
+                request = RollbackRequest(kind, name, version.sequence, version.origin, _until(deadline))
                 await self._publisher.roll_back(request)
-                await self.wait_for(ours.kind, ours.name, timeout=_until(deadline), delivered=True)
-                return f"{path} is back as it was then, and the later one is {backup.name}"
-        return f"{path} is still of the later save, and no node has its earlier version: correct it yourself"
+                await self.wait_for(kind, name, timeout=_until(deadline), delivered=True)
+                return f"{path} is back as it was then"
+        return f"{path} is of the later save, and no node has its earlier version: correct it yourself"
 
     async def _bring_back(self, records: list[Record], deadline: float) -> None:
         """Deliver deleted files side by side: each takes seconds, and a step may have dozens."""
