@@ -54,6 +54,7 @@ class Step:
     time: tuple[int, int]  # its first publication, and the first time of a file
     is_joint: bool
     before: "Step | None" = None
+    lacks_files: bool = False  # of the step before, even if the job has become smaller since
     is_partial: bool = False
 
     @property
@@ -64,11 +65,6 @@ class Step:
     @property
     def machines(self) -> set[str]:
         return {file.origin for file in self.saved}
-
-    @property
-    def lacks_files(self) -> bool:
-        """Whether the joint step before it had more, even if the job has become smaller since."""
-        return self.before is not None and self.before.is_joint and not self.has_all_of(self.before)
 
     def has_all_of(self, other: "Step") -> bool:
         return other.shape <= _shape(self.files)
@@ -280,11 +276,13 @@ def _has_rotation(folder: str, records: list[Record]) -> bool:
 
 
 def _linked(steps: list[Step]) -> dict[str, Step]:
-    """Set `before` and `is_partial` in steps that are sorted by time."""
+    """Set `before`, and what follows from it, in steps that are sorted by time."""
     for at, step in enumerate(steps):
         step.before = _predecessor(step, (steps[earlier] for earlier in reversed(range(at))))
-        step.is_partial = step.lacks_files
         before = step.before
+        # One machine may have sent only step 3, and the other only step 4.
+        is_of_a_job = before is not None and (before.is_joint or before.lacks_files)
+        step.is_partial = step.lacks_files = bool(before and is_of_a_job and not step.has_all_of(before))
         if before is not None and before.is_partial and step.has_all_of(before):
             assert before.before is not None
             before.is_partial = step.has_all_of(before.before)

@@ -54,6 +54,9 @@ class FolderVersions:
 
     def partners(self, record: Record) -> Partners:
         """Return the files that a version waits for."""
+        if not record.withdrawn and (step := self._query.steps.of(record)) is not None:
+            # It may have left together with a part of the next step, which may never be whole.
+            return {name: root for name, root in partners_of(record).items() if name.startswith(step.folder)}
         if record.life.partners or record.withdrawn or index_of(record.name) is None or is_rollback(record):
             return partners_of(record)
         return partners_by_index(record, self._by_this_author)

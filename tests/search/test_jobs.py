@@ -18,7 +18,7 @@ import trio
 from tests.node.test_accidents import MIRROR
 from tests.node.test_ranks import write
 from tests.search.machine import Machine
-from tests.search.test_delivering import MODELS, Start, on
+from tests.search.test_delivering import MODELS, Start, on, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 FIRST, _, LAST = os.environ.get("JOB_SEEDS", "1..2").partition("..")
@@ -92,7 +92,7 @@ def test_job_always_has_a_step_to_resume_from(tmp_path, seed):
 
     async def watch(reader: Machine) -> None:
         while True:
-            assert any(job.is_whole(reader, step) for step in job.steps(reader))
+            assert any(job.is_whole(reader, step) for step in job.steps(reader)), tree(reader)
             await trio.sleep(0.5)
 
     async def resume(machines: list[Machine]) -> int:

@@ -36,7 +36,9 @@ def why_broken(step: Step, is_lost: Callable[[Record], bool]) -> str:
     """Return why no job can resume from a step; empty if one can."""
     if step.is_partial:
         return step.why_partial()
-    is_of_a_job = step.before is not None and (step.is_joint or step.before.is_joint)
+    is_of_a_job = step.before is not None and (
+        step.is_joint or step.before.is_joint or step.before.lacks_files
+    )
     authors = sorted({file.origin for file in step.saved if is_lost(file)}) if is_of_a_job else []
     return f"no living node has the files of {names_text(authors)} in {step.folder}" if authors else ""
 

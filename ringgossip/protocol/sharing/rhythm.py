@@ -30,6 +30,11 @@ class Rhythm:
         if written:
             self._changes.append((now, written))
 
+    def forget(self, names: set[str]) -> None:
+        """Start over if the last change was to one of these."""
+        if self._changes and not names.isdisjoint(self._changes[-1][1]):
+            self._changes.clear()
+
     def split(self, present: Container[str]) -> tuple[Shape, Files] | None:
         """Return the shape that has repeated itself, and the files since; None if there is none."""
         longest = max((later - earlier for (earlier, _), (later, _) in pairwise(self._changes)), default=0.0)

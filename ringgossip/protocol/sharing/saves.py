@@ -27,6 +27,7 @@ from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
 from ringgossip.content.order import template
 from ringgossip.content.record import Record
+from ringgossip.protocol.sharing.additions import folders_above
 from ringgossip.protocol.sharing.bystanders import Habit
 from ringgossip.protocol.sharing.early import QUIET_SECONDS
 from ringgossip.protocol.sharing.folders import PARTLY_DELETED
@@ -60,6 +61,14 @@ class Save:
     @property
     def shape(self) -> Shape:
         return total(self.files.values())
+
+    def forget_folders(self, folders: set[str]) -> None:
+        """These may have been one artifact until now. Their files must not count as a second save."""
+        for folder in folders:
+            self.files.pop(folder, None)
+            self.sent.pop(folder, None)
+        self.cut -= folders
+        self.rhythm.forget(folders)
 
 
 class Batch(NamedTuple):
@@ -189,6 +198,7 @@ class Saves:
             self.current = Save(began_at=now)
         if not self._has_read_catalog:
             self._read_catalog()
+        self.current.forget_folders({folder for name in written for folder in folders_above(name)})
         self.current.files |= shapes
         self.current.cut -= shapes.keys()
         self.current.changed_at = now
