@@ -19,6 +19,7 @@ from waiting import until
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
+from ringgossip.storage.snapshots import keeping
 from ringgossip.storage.store import Store
 
 pytestmark = pytest.mark.slow
@@ -364,6 +365,7 @@ def test_obsolete_delta_file_is_not_kept_for_an_idle_database(
     store.drop(second)
     store._tidy()
     [spare] = store.data.glob("snapshots/*.tmp")
-    monkeypatch.setattr("ringgossip.storage.snapshots.keeping.IDLE_SECONDS", 0.0)
+    later = keeping.monotonic() + keeping.IDLE_SECONDS
+    monkeypatch.setattr(keeping, "monotonic", lambda: later)
     store._tidy()
     assert not spare.exists()
