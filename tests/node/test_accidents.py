@@ -338,7 +338,9 @@ async def test_lost_upload_only_warns_once_a_later_step_is_here(start: Start, a,
     await trio.sleep(60)
     with pytest.raises(OperationFailed, match="step-1-rank-0"):
         await everything(a)
-    await save(a, "models/step-2-rank-0")
+    (later := a.work / "models/step-2-rank-0").write_text("weights")
+    virtual_time.touch(later)
+    await until_quiet()
     assert any("step-1-rank-0" in found.warning for found in await a.peer.wait_for_all("models"))
     assert "step-1-rank-0" in problems(a)["left_behind"]
 

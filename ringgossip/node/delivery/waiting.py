@@ -22,7 +22,6 @@ from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
 from ringgossip.protocol.sharing.resuming import why_broken
-from ringgossip.protocol.sharing.saves import LONGEST_WAIT
 from ringgossip.storage.holdings.table import is_database
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
@@ -309,5 +308,6 @@ def _supersedes(later: Record, lost: Record) -> bool:
     if template(later.name) != template(lost.name) or numbers(later.name) <= numbers(lost.name):
         return False
     # Another file that was written at the same time may be the next rank's.
-    delay = later.life.published_at - lost.life.published_at
-    return delay > (0 if later.origin == lost.origin else 1000 * LONGEST_WAIT)
+    if later.origin == lost.origin:
+        return later.life.published_at > lost.life.published_at
+    return later.life.saved_at > lost.life.published_at
