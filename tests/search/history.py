@@ -101,11 +101,14 @@ class History:
                 is_in_time = len(item.names) == 1 and item.rule_expires_at > trio.current_time() + _NOTICE
                 item.rule_expires_at = end if may_extend and is_in_time else min(end, item.rule_expires_at)
 
-    def apply_mirror(self, machine: str, present: set[str]) -> None:
-        """Note that a checkpoint may end once its author's folder lacks it, and has a higher one."""
+    def apply_mirror(self, machine: str, present: set[str], deleted_deliveries: set[str]) -> None:
+        """Note that a checkpoint may end once its author's folder lacks it, and has a higher one.
+
+        So may one that a trainer has taken over from a lost author, and then rotated away.
+        """
         highest = max(map(number, present), default=0)
-        for item in self.items.values():
-            names = {name for where, name in item.names if where == machine}
+        for label, item in self.items.items():
+            names = {name for where, name in item.names if where == machine or label in deleted_deliveries}
             if not names & present and any(0 < number(name) < highest for name in names):
                 item.is_rotated = True
 

@@ -148,7 +148,8 @@ class Machine:
 
     def note_deletions(self) -> None:
         if self.is_mirror and self.exists:
-            self._history.apply_mirror(self.name, {path.name for path in (self.work / "models").iterdir()})
+            present = {path.name for path in (self.work / "models").iterdir()}
+            self._history.apply_mirror(self.name, present, self.taken)
 
     def listed_labels(self) -> set[str]:
         """Return what the peer holds of listed artifacts."""
