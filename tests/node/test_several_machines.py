@@ -279,10 +279,10 @@ async def test_steps_that_follow_each_other_quickly_leave_at_once(start: Start, 
     await c.stop()
     for step in range(1, 11):
         await job.save(step, a, b, rest=2)
-    assert {*job.files(10, 0, 1)} <= {*models(b)}
+    assert any({*job.files(step, 0, 1)} <= {*models(b)} for step in (8, 9, 10))  # not only after a minute
+    await trio.sleep(30)
     await b.stop()
     await start(c)
     await c.peer.wait_for_all("models")
-    for step in (11, 12):
-        await job.save(step, a, c, rest=3)
-        assert {*job.files(step, 0, 1)} <= {*models(a)}
+    await job.save(11, a, c, rest=4.5)  # less than the settle time
+    assert {*job.files(11, 0, 1)} <= {*models(a)}

@@ -255,9 +255,13 @@ class Saves:
             if not (is_whole_folder or (habit and (habit.is_log or habit.is_restless))):
                 by_author.setdefault(record.origin, {})[record.name] = record.life.modified_ns
         # Our own come first. A new machine of a job learns what the shares of the others have in common.
-        for authors in ([by_author.pop(self._node, {})], by_author.values()):
+        for authors in ([by_author.pop(self._node, {})], list(by_author.values())):
             saves = (names for times in authors for names in by_quiet_moments(times, self._settle))
-            shapes = (shape_of(self._paths(names)) for names in saves)
+            shapes = [shape_of(self._paths(names)) for names in saves]
+            if (
+                len(authors) > 1
+            ):  # Otherwise the many saves of rank 0 would make a smaller share an exception.
+                shapes = list({frozenset(shape.items()): shape for shape in shapes}.values())
             for shape in [shape for shape in shapes if not any(map(self._usual.examples, shape))]:
                 self._usual.learn(shape)
 
