@@ -115,8 +115,8 @@ async def test_step_whose_upload_was_cut_off_is_no_resume_point(start: Start, a,
     write(b, "step-2/state_1", Random(0).randbytes(9_000_000))
     await job.save(2, a, None, rest=10)
     await b.stop()
-    await trio.sleep(90)
-    assert "no living node has the files of b in step-2/" in await warnings(a, set_aside=True)
+    # The others have yet to notice that it is gone.
+    assert "no living node has the files of b in step-2/" in await warnings(a, set_aside=True, timeout=200)
     assert models(a) == models(c) == job.files(1, 0, 1)
 
 

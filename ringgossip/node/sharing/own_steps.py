@@ -24,6 +24,7 @@ from ringgossip.storage.delivery.swapping import set_aside
 from ringgossip.storage.files.disk import store_error
 
 _LATE_SHARE: Final = 15.0  # seconds in which a living machine publishes what it had saved when the job died
+_FAILURE_NOTICED: Final = 120.0  # seconds in which a dead member is declared so, also on a busy machine
 _POLL: Final = 0.25
 
 
@@ -40,15 +41,26 @@ class OwnSteps:
         return self._query.counting_of([record]) is None
 
     async def resume_points(self, deadline: float) -> list[ResumePoint]:
-        """Return them once no living machine is about to complete a step, so that all machines agree."""
-        until = min(trio.current_time() + _LATE_SHARE, (trio.current_time() + deadline) / 2)
+        """Return them once no step is about to be completed or lost, so that all machines agree."""
+        began = trio.current_time()
         while True:
             points = list(resume_points(self._query.steps, self.is_lost))
             now = trio.current_time()
             absent = (name for point in points for step in point.broken for name in step.absent_machines())
-            if now >= until or not any(self._query.is_living(name, now) for name in absent):
+            if any(self._may_be_lost(file) for point in points for file in point.step.saved):
+                longest = _FAILURE_NOTICED
+            else:
+                longest = _LATE_SHARE if any(self._query.is_living(name, now) for name in absent) else 0.0
+            if now >= min(began + longest, (began + deadline) / 2):
                 return points
             await trio.sleep(_POLL)
+
+    def _may_be_lost(self, record: Record) -> bool:
+        """A machine that has just died still counts as a holder of what it had no time to send."""
+        query = self._query
+        if query.is_ours(record) or query.holds(record) or not query.wanting(record):
+            return False
+        return list(map(query.name_of, query.confirmed_holders(record))) == [record.origin]
 
     async def partial_folders(self, point: ResumePoint) -> dict[Path, str]:
         """Return the folders here that a program would prefer to that point, each with what it lacks."""
