@@ -6,7 +6,7 @@ Each rank of a job saves to its own disk, so each author states only its own *sh
 - A *step* is a folder of mirrored models with a number or id in its name, such as `step-5/`.
 - It is *joint* if two authors each have a file in it that the other lacks. Two trainers that use the same
   names only overwrite each other.
-- It is *partial* if it has fewer files of some pattern than the joint step before it. It stops being so if
+- It is *partial* if it has fewer files of some pattern than the job's step before it. It stops being so if
   the next step lacks those files too: then the job has become smaller.
 
 Authors, readers, holders and the bucket all ask this module. The answers depend only on the records, and on

@@ -71,8 +71,8 @@ def partial_steps(steps: Steps, wall_time: float) -> list[Problem]:
 def thinner_saves(models: Iterable[Record]) -> dict[Record, str]:
     """Return a warning for the files of the last step, if that lacks what the earlier ones have.
 
-    A mirror sends such a save, because the program may have meant it. The steps are told apart by their
-    numbers, so this is a guess, and only warns.
+    A mirror sends such a save, because the program may have meant it. Only their numbers distinguish the
+    steps, so this is a guess, and only warns.
     """
     by_step: dict[tuple[str, tuple[int, ...]], list[Record]] = {}
     for record in models:
