@@ -311,3 +311,24 @@ async def test_drain_hands_over_the_last_whole_save_if_half_of_the_next_was_lost
         await b.stop()
     await trio.sleep(30)
     assert [(c.work / "models" / name).read_bytes()[:1] for name in PAIR] == [b"1", b"1"]
+
+
+@on(
+    a={"share": [MODELS | {"mirror": True}], "bandwidth": SLOW},
+    b={"deliver": [MODELS]},
+    c={"deliver": [MODELS]},
+)
+async def test_repair_covers_the_last_whole_save_if_half_of_the_next_was_lost(start: Start, a, b, c) -> None:
+    await c.stop()
+    for step, size in ((1, 10), (2, 9_000_000)):
+        await write(a.work / "models", "left", b"%d " % step)
+        await write(a.work / "models", "right", b"%d " % step + Random(step).randbytes(size))
+        await trio.sleep(12)
+    await a.stop()
+    await trio.sleep(60)
+    with patch.object(SaveDeliveries, "to_search", return_value=()):  # It would fetch that save by itself.
+        await start(c)
+        await trio.sleep(60)
+        await b.stop()
+    await trio.sleep(30)
+    assert [(c.work / "models" / name).read_bytes()[:1] for name in PAIR] == [b"1", b"1"]

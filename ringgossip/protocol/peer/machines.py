@@ -388,7 +388,7 @@ class Machines:
             is_uploading=lambda: self.bucket.uploads.is_uploading(),
         )
         self.verification = Verification(context, self.retention)
-        self.survivors = Survivors(context, self.history, self.repair)
+        self.survivors = Survivors(context, self.history, self.repair, self.earlier)
         self.relaying = Relaying(
             context,
             self.valid_certificate,

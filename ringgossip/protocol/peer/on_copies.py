@@ -78,7 +78,9 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     m.expiry.check(record, now)
     if (m.versions.visible(record.key) or record).life.undoable:
         m.undo.changed(now)
-    if keeps_before or record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record):
+    is_earlier = record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record)
+    is_last_whole = any(map(m.placement.is_of_last_whole_save, (record, before or record)))
+    if keeps_before or is_earlier or is_last_whole:
         m.earlier.changed(now)
     m.relaying.held(record, now)
     if record.origin == m.name and m.versions.visible(record.key) == record:

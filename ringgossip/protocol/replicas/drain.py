@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 
 from ringgossip.content.pointers import KEPT_VERSIONS, target_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import partners_of
 from ringgossip.content.shards import save_of
 from ringgossip.events import DrainCompleted
 from ringgossip.identity import PeerId
@@ -238,22 +237,8 @@ class Drain:
             return False  # Its successor has all its data.
         # A leased version may have been history, until `keep:` evicted the newest one.
         is_orphan = Claim.LEASED in claims and self._context.versions.visible(record.key) is None
-        return is_orphan or Claim.HISTORY in claims or (Claim.UNDO in claims and self._is_last_whole(record))
-
-    def _is_last_whole(self, record: Record) -> bool:
-        """Return whether readers need an earlier version, because a part of the next save was lost.
-
-        A trainer overwrites `model` and `optimizer`, and vanishes when only `model` has left. The previous
-        `model` is then the one that fits the only `optimizer` that there is.
-        """
-        visible = self._context.versions.visible(record.key)
-        if visible is None or not record.life.partners:
-            return False
-        catalog = self._context.catalog
-        partners = filter(
-            None, (catalog.get(record.key._replace(name=name)) for name in partners_of(visible))
-        )
-        return any(self._placement.current(newest) != newest for newest in partners)
+        is_last_whole = Claim.UNDO in claims and self._placement.is_of_last_whole_save(record)
+        return is_orphan or Claim.HISTORY in claims or is_last_whole
 
     def _settle(self, run: _Run, item: _Item) -> None:
         for table in (run.short, run.pending, run.to_offer, run.window):
@@ -281,7 +266,8 @@ class Drain:
             if item.is_exact or not has_later:
                 return False
         is_history = item.is_exact and not is_replicated(record)
-        if is_history and self._history.is_outnumbered(record) and not self._is_last_whole(record):
+        is_outnumbered = is_history and self._history.is_outnumbered(record)
+        if is_outnumbered and not self._placement.is_of_last_whole_save(record):
             return False
         return not self._is_exempt(record)
 

@@ -1,10 +1,13 @@
-"""Replicate the earlier versions whose data the newest lacks: those of games, and offloaded files.
+"""Replicate the earlier versions whose data the newest lacks: games, offloaded files and whole saves.
 
 The catalog names only the newest version, so repair does not cover these. Their holders offer them with the
 signed record: an earlier epoch always, any other predecessor in a drain. One holder is responsible, as in
 repair. It offers a version until `copies` disks have it, and to every node that might collect games. A
 receiver keeps the version as a predecessor, and remembers when it lets one go. A drain also offers the
 history that `versions` keeps, which stays history.
+
+If part of a mirror's save was lost with its author, the files of the save before are offered likewise. A
+receiver keeps them as previous versions (`undo.py`).
 
 An author also offers the versions that it kept for unsent games (`cleanups.py`), and then lets them go.
 """
@@ -143,6 +146,13 @@ class EarlierVersions:
             if record.sequence > self._history.ended_at(newest)
         ]
 
+    def _last_whole_saves(self) -> list[tuple[Record, Record]]:
+        """Return our previous versions that readers need, each with its artifact's newest record."""
+        previous = self._versions.previous_versions() if self._placement.fallbacks else ()
+        needed = filter(self._placement.is_of_last_whole_save, previous)
+        pairs = ((record, self._catalog.get(record.key)) for record in needed)
+        return [(record, newest) for record, newest in pairs if newest and not self._catalog.unlisted(newest)]
+
     def _places(self, record: Record) -> dict[object, None]:
         """Return the other failure domains that have the games of a version."""
         answers = self._answers.get(entry_of(record), _Answers())
@@ -216,25 +226,30 @@ class EarlierVersions:
     def _round(self, now: float) -> Out:
         """Offer the separate earlier files for which we are responsible, and schedule the next round."""
         held = self._held()
-        entries = {entry_of(record) for record, _ in held}
+        saved = self._last_whole_saves()
+        entries = {entry_of(record) for record, _ in (*held, *saved)}
         self._answers = {entry: answers for entry, answers in self._answers.items() if entry in entries}
-        self._offer_at = now + _INTERVAL if held else NEVER
+        self._offer_at = now + _INTERVAL if held or saved else NEVER
         self._below = []
         out: Out = []
-        offered = 0
+        separate = []
         for record, newest in held:
             out += self._report_fork(record, newest)
             if record.sequence >= newest.sequence or not descent(record, newest).is_separate:
                 if (record.key, record.sequence) in self._to_hand_over:
                     out += self._advance_hand_over(record, newest, now)
                 continue
+            separate.append((record, newest))
+        offered = 0
+        for record, newest in (*saved, *separate):
             if self._is_responsible_for(record):
                 self._below += self._shortage(record)
                 if offered < _MAX_OFFERS:
                     offers = self._offer(record, newest, now)
                     offered += bool(offers)
                     out += offers
-            out += self._release_if_ours(record, now)
+            if is_replicated(record):
+                out += self._release_if_ours(record, now)
         if offered == _MAX_OFFERS:
             self._offer_at = now + _BACKLOG_INTERVAL
         return out

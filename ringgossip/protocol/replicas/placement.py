@@ -13,6 +13,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import extract_name, extract_name_for
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import partners_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET, Contents
@@ -96,6 +97,17 @@ class Placement:
     def is_lost(self, key: ArtifactKey) -> bool:
         """Return whether no version of an artifact can be had, not even once its author is upgraded."""
         return self.fallbacks.get(key, key) is None and not self._membership.is_running_refused(key.origin)
+
+    def is_of_last_whole_save(self, record: Record) -> bool:
+        """Return whether readers need an earlier version of ours, because a part of the next save was lost.
+
+        A trainer overwrites `model` and `optimizer`, and vanishes when only `model` has left. The previous
+        `model` is then the one that fits the only `optimizer` that there is.
+        """
+        visible = self._versions.visible(record.key)
+        if not self.fallbacks or visible is None or visible == record or not record.life.partners:
+            return False
+        return any(record.key._replace(name=name) in self.fallbacks for name in partners_of(visible))
 
     def living(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """Return those of these peers that are alive or only suspected."""

@@ -23,6 +23,7 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, Tell, WantChanged
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
@@ -64,7 +65,7 @@ class Substitution:
 class Survivors:
     """The state machine that detects when a version loses its last live holder, and when one returns."""
 
-    def __init__(self, context: Context, history: History, repair: Repair) -> None:
+    def __init__(self, context: Context, history: History, repair: Repair, earlier: EarlierVersions) -> None:
         self._catalog = context.catalog
         self._membership = context.membership
         self._dialing = context.dialing
@@ -76,6 +77,7 @@ class Survivors:
         self._history = history
         self._transfer = context.transfer
         self._repair = repair
+        self._earlier = earlier
         self._fallbacks = context.placement.fallbacks
         # Artifacts that may have lost their last holder -> end of the grace period, earliest first.
         self._suspects: dict[ArtifactKey, float] = {}
@@ -220,6 +222,7 @@ class Survivors:
         if fallback == before:
             return out
         self._fallbacks[key] = fallback
+        self._earlier.changed(now)  # The other files of its save may now need their previous versions.
         if fallback is None:
             return out + self._give_up(newest, now)
         return out + self._fall_back(newest, before, fallback, now)

@@ -9,9 +9,10 @@ such a step as `Life.undoable`, and each holder then keeps what it had before:
 - the last save that the mirror ended in each series. What the user has deleted outside a save is a series of
   its own. Expiry *sets it aside* instead of removing it.
 
-These copies serve `versions`, `wait --version` and `rollback`. They are not delivered, repaired or handed
-over. They go a week after the step, or when the disk, a quota or `keep:` needs their room. A disk that
-refuses games with or without them gains nothing by their removal, so they stay while the next model fits.
+These copies serve `versions`, `wait --version` and `rollback`. They go a week after the step, or when the
+disk, a quota or `keep:` needs their room. A disk that refuses games with or without them gains nothing by
+their removal, so they stay while the next model fits. Only those of the last whole save are delivered,
+repaired and handed over, and outlast the week.
 """
 
 from collections.abc import Iterator
@@ -166,6 +167,8 @@ class Undo:
         return [record for record in together if position(last)[0] - position(record)[0] <= _ONE_SAVE]
 
     def _is_too_old(self, record: Record, now: float) -> bool:
+        if self._context.placement.is_of_last_whole_save(record):
+            return False
         clock = self._context.clock
         wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
         step = self._ends.get(record.key) or self._versions.visible(record.key) or record
