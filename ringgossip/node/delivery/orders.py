@@ -124,6 +124,7 @@ class Orders:
                 once=rule.once,
                 mirrored=mirrored,
                 index=place.swap.index_path,
+                is_of_a_save=len(place.swap.slots) > 1,
             )
 
         return work

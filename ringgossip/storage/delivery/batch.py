@@ -11,6 +11,7 @@ from ringgossip.storage.delivery.adoption import ledger_file, name_ledger
 from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.labels import labelled_entry, put_label
 from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.delivery.new_folders import NewFolders
 from ringgossip.storage.delivery.order import RACED, Order, Unsettled
 from ringgossip.storage.delivery.ownership import Found, Ownership, has_commits
 from ringgossip.storage.delivery.recovery import Recovery
@@ -51,6 +52,7 @@ class Batch:
         self._free: list[Lane] | None = None  # None until a delivery needs a lane
         self._taken: dict[str, Lane] = {}  # by the order's path
         self.rounds = Rounds(folder, ledger)
+        self.new_folders = NewFolders(folder)
         self.reserve = 0  # bytes that copies must leave free; set with the first lane
 
     def recovering(self, order: Order, steps: Steps[bool]) -> Steps[bool]:
@@ -90,6 +92,8 @@ class Batch:
     def place(self, lane: Lane, path: str, found: Found, new: Content, *, is_database: bool) -> Placed:
         """Move the staged content to `path`, if that is as it was found, and the old one to the lane."""
         target = self._folder / path
+        if (moved := self.new_folders.place(path)) is not None:
+            return self._placed(target, moved.staged, new, moved.missing)
         staged = signature_at(lane.new)
         missing = self._ownership.require_unchanged(path, found)
         if missing:
@@ -108,6 +112,9 @@ class Batch:
         if not is_swapped:
             raise Unsettled(RACED)
         self._recovery.return_additions(path, lane)
+        return self._placed(target, staged, new, missing)
+
+    def _placed(self, target: Path, staged: Signature | None, new: Content, missing: list[str]) -> Placed:
         unsynced = [target.parent, *((self._folder / made).parent for made in missing)]
         return Placed(_after_rename(staged, signature_at(target, new.files)), unsynced)
 

@@ -275,6 +275,10 @@ class Delivery:
             unsynced.append(lane.new.parent)
             intent = intent._replace(placing=lane.new.lstat().st_ino)
         yield from self._batch.rounds.commit(unsynced, self._path, intent, durable=True)
+        if self._order.is_of_a_save:
+            if self._listing is None:
+                self._batch.new_folders.add(self._path, lane, self._ownership.require_own_parents(self._path))
+            yield  # until the other files of the batch are here too
         if outdated:
             self._ownership.require_unchanged(self._path, found)
             self._sidecars.vacate(outdated, found.is_superseded)

@@ -62,6 +62,7 @@ class Order:
     once: bool = False  # Note what a program takes away, instead of delivering it again.
     mirrored: bool = False  # The same for what a program is seen to delete.
     index: str = ""  # A shard's index, which is removed just before the shard changes.
+    is_of_a_save: bool = False  # A new folder appears with all such files of the batch in it.
 
 
 def is_independent(path: str, others: Iterable[str]) -> bool:
