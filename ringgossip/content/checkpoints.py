@@ -1,7 +1,6 @@
-"""The names on which released behaviour depends. The tables are frozen; the rules of a mirror know no words.
+"""Which folders are listed as one artifact, and which file completes each.
 
-- Which folders are listed as one artifact, and which file completes each.
-- Which files a plain share never sends before their settle time.
+Their names are released behaviour, so this table is frozen. The rules of a mirror know no other words.
 """
 
 import re
@@ -24,24 +23,12 @@ SAFETENSORS_TEMPORARY: Final = ".tmp??????"  # has its full size from the start,
 _ONE_STEP: Final = re.compile(
     r"([-_]?(step|epoch|ep|iter|iteration|checkpoint|ckpt)[-_=]?\d+)+", re.IGNORECASE
 )
-_LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
-_SHARD_NUMBER: Final = re.compile(r"(rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
 
 
 def last_file(folder: str) -> str | None:
     """Return the file that completes a checkpoint folder: "" if none does, None for any other folder."""
     name = folder.removesuffix("/").rpartition("/")[2]
     return next((file for pattern, file in _LAST_FILES.items() if pattern.fullmatch(name)), None)
-
-
-def is_shard(file: str) -> bool:
-    """Return whether a file's name says that it is one of several parts, like `model-rank-1.pth`."""
-    return _SHARD_NUMBER.search(file) is not None
-
-
-def is_log(file: str) -> bool:
-    """Return whether a file's name says that it is a log, a table or a database."""
-    return _LOG.search(file) is not None
 
 
 def is_step_folder(title: str) -> bool:

@@ -4,10 +4,9 @@ A *part* is a file's path without its numbers and ids, so all shards of a model 
 in it adds a second part, which an empty file lacks. `Life.parts` holds the sorted 16-bit hashes of the parts;
 of very many, only the lowest. Any node can thus compare two saves without having either.
 
-Each further file of a pattern adds a part too, because ranks die on their own. Results are no parts.
+Each further file of a pattern adds a part too, because ranks die on their own. Notes are no parts.
 """
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
@@ -21,28 +20,42 @@ _MAX_PARTS: Final = 48
 BULK: Final = 0.9  # of a checkpoint's bytes. The rest are results and notes, which come and go.
 _MAX_COUNTED: Final = 16  # files of one pattern; more would crowd the other parts out of a record
 _NO_PART: Final = bytes(_HASH_BYTES)  # With this hash, 0.6.0 marks a folder that has files of ranks.
-_NOTE: Final = re.compile(
-    r"(?<![a-z])(eval|result|metric|score|prediction).*\.(jsonl?|txt|ya?ml|csv)$|\.(log|md|png|jpg|gif|mp4)$"
-)
+_NOT_FOR_PROGRAMS: Final = (".log", ".md", ".png", ".jpg", ".gif", ".mp4")
+_TEXT: Final = (".json", ".jsonl", ".txt", ".yaml", ".yml", ".csv")
+_QUIET_NS: Final = 5 * 10**9
 
 
-def is_note(path: str) -> bool:
-    """Return whether a file in a checkpoint only describes it, so that no program needs it to resume."""
-    return _NOTE.search(path) is not None
+def is_for_people(path: str) -> bool:
+    """Return whether a file has a format from which no program resumes."""
+    return path.endswith(_NOT_FOR_PROGRAMS)
+
+
+def without_notes(times: Mapping[str, int], last_file: str = "") -> list[str]:
+    """Return the files of a checkpoint, given their mtimes, without those that only describe it.
+
+    An evaluator adds its results to some checkpoints, and the next one is no thinner for lacking them. Such
+    text is written after the file that completes the folder, or after a quiet moment that follows the rest.
+    """
+    saved = [path for path in times if not is_for_people(path)]
+    tensors = [times[path] for path in saved if not path.endswith(_TEXT)]
+    if last_file in times:
+        ended_at = max([times[last_file], *tensors])
+    else:
+        ended_at = max(tensors or times.values(), default=0) + _QUIET_NS
+    return [path for path in saved if times[path] <= ended_at]
 
 
 def parts_of(has_data: Mapping[str, bool]) -> bytes:
     """Return the parts of a checkpoint, given the relative path of each file, and whether it has data."""
-    needed = [path for path in has_data if not is_note(path)] or list(has_data)  # Empty parts mean unknown.
-    parts = set(map(template, needed))
-    for part, files in Counter(template(path) for path in needed if has_data[path]).items():
+    parts = set(map(template, has_data))
+    for part, files in Counter(template(path) for path in has_data if has_data[path]).items():
         parts |= {part + "\0" * count for count in range(1, min(files, _MAX_COUNTED) + 1)}
     return _packed(parts)
 
 
 def file_names_of(paths: Iterable[str]) -> bytes:
     """Return `Life.file_names`, which `lacks_parts` compares too."""
-    return _packed(path for path in paths if not is_note(path))
+    return _packed(paths)
 
 
 def _packed(parts: Iterable[str]) -> bytes:

@@ -14,7 +14,7 @@ from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.endings import lacks_end
 from ringgossip.content.kinds.stumps import is_blank, why_stump
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.parts import BULK, file_names_of, is_note, lacks_parts, parts_of, yields_to
+from ringgossip.content.parts import BULK, file_names_of, lacks_parts, parts_of, without_notes, yields_to
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.folders import scan
@@ -47,8 +47,9 @@ def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
         except OSError:
             return b"", b""  # The store reports it.
         files = {path: files[path] for path in files if not Path(path).match(SAFETENSORS_TEMPORARY)}
-        parts = _check_folder(source, files, expected)
-        return parts, file_names_of(files) if parts else b""
+        saved = without_notes({path: files[path].st_mtime_ns for path in files}, expected.last_file)
+        parts = _check_folder(source, files, saved, expected)
+        return parts, file_names_of(saved) if parts else b""
     contents = _read(source)
     if contents.flaw:
         raise _stump(source, expected, contents.flaw)
@@ -58,11 +59,13 @@ def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
     return b"", b""
 
 
-def _check_folder(top: Path, files: dict[str, os.stat_result], expected: Expectation) -> bytes:
+def _check_folder(
+    top: Path, files: dict[str, os.stat_result], saved: list[str], expected: Expectation
+) -> bytes:
     has_data = {}
-    for path in files:
+    for path in saved or files:  # Empty parts would mean unknown.
         contents = _read(top / path)
-        if contents.flaw and not is_note(path):
+        if contents.flaw and saved:
             raise _stump(top, expected, f"is incomplete: {path} {contents.flaw}")
         has_data[path] = contents.has_data
     parts = parts_of(has_data) if expected.is_checkpoint else b""

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from ringgossip.content.parts import lacks_parts, parts_of
+from ringgossip.content.parts import lacks_parts, parts_of, without_notes
 
 FULL = {"rank-0.pt": True, "rank-1.pt": True, "state.json": True, "DONE": False}
 
@@ -31,7 +31,20 @@ def test_parts_that_do_not_fit_a_record_are_not_missing():
     assert not lacks_parts(many, of=parts_of(FULL)) and lacks_parts(parts_of(FULL), of=many)
 
 
-def test_results_are_no_parts_but_make_no_checkpoint_either():
-    results = {"eval_results.json": True, "samples/0.png": True}
-    assert not lacks_parts(parts_of(FULL), of=parts_of(FULL | results))
-    assert lacks_parts(parts_of(results), of=parts_of(FULL))
+SECOND = 10**9
+
+
+@pytest.mark.parametrize(
+    ("times", "last_file", "notes"),
+    [
+        ({"w.pt": 0, "anything.json": 1}, "", []),
+        ({"w.pt": 0, "anything.json": 6 * SECOND}, "", ["anything.json"]),
+        ({"w.pt": 0, "config.json": 9 * SECOND, "o.pt": 20 * SECOND}, "", []),
+        ({"w.pt": 0, "state.json": 9 * SECOND, "a.csv": 9 * SECOND + 1}, "state.json", ["a.csv"]),
+        ({"state.json": 0, "config.json": 1, "rank-1.pt": 2}, "state.json", []),
+        ({"w.pt": 0, "samples/0.png": 0}, "", ["samples/0.png"]),
+        ({"a.json": 0, "b.json": 9 * SECOND}, "", []),
+    ],
+)
+def test_text_that_is_added_after_a_save_is_a_note_whatever_its_name(times, last_file, notes):
+    assert sorted(times.keys() - without_notes(times, last_file)) == notes

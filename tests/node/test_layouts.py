@@ -155,11 +155,11 @@ async def test_finished_save_of_an_adapter_replaces_that_of_a_full_run(run: Run)
 
 
 @on_peers()
-async def test_cut_state_holds_a_folder_back_but_cut_results_do_not(run: Run) -> None:
-    for name in ("checkpoint_1/eval.json", "checkpoint_2/state.json"):
-        await run.save(name, rest=0)
-        await write(run, name, b'{"loss": ')
-    assert run.listed() == {"checkpoint_1/"}
+async def test_cut_text_holds_a_folder_back_unless_it_was_added_after_the_save(run: Run) -> None:
+    for folder, pause in (("checkpoint_1", 8), ("checkpoint_2", 0)):
+        await run.save(f"{folder}/weights", rest=pause)
+        await write(run, f"{folder}/some.json", b'{"loss": ')
+    assert run.listed() == {"checkpoint_1/"} and "checkpoint_1/some.json" in files(run)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from ringgossip.content.kinds.zips import read_directory
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.sharing.early import Form
 
+DATABASES: Final = (".db", ".sqlite", ".sqlite3")
 # Of zip, HDF5, NumPy and pickle.
 _MAGIC: Final = (b"PK\x03\x04", b"\x89HDF", b"\x93NUMPY", b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 

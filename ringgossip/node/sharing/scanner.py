@@ -12,14 +12,13 @@ from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import is_log
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.sharing.forms import has_checkpoint_format, read_form
+from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format, read_form
 from ringgossip.node.sharing.scanning import OddGames, scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
-from ringgossip.protocol.sharing.early import Form, is_candidate
+from ringgossip.protocol.sharing.early import Form, is_candidate, is_log
 from ringgossip.protocol.sharing.settling import Marks, Seen
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
@@ -29,7 +28,6 @@ from ringgossip.storage.snapshots.file_events import file_events
 _MAX_CANDIDATES: Final = 64  # Thousands of new files settle, so that reading them delays no scan.
 _MAX_ACTIVE_FOLDERS: Final = 16  # Each takes an inotify watch.
 _MAX_PROBED: Final = 1024  # A larger save waits for the settle time.
-DATABASES: Final = (".db", ".sqlite", ".sqlite3")
 
 
 class Scanner(Marks):

@@ -27,10 +27,11 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import Backlog
 from ringgossip.node.sharing.departures import Departures
+from ringgossip.node.sharing.forms import DATABASES
 from ringgossip.node.sharing.game_events import GameEvents
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.save_events import SaveEvents
-from ringgossip.node.sharing.scanner import DATABASES, Scanner
+from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped

@@ -20,10 +20,12 @@ from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA, may_span_mach
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
+from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.protocol.sharing.folders import Folder, is_one_version
 from ringgossip.storage.files.folders import combine_signatures, list_folder, scan
+from ringgossip.storage.files.sqlite_files import is_database_file
 
 
 class FoundFolders:
@@ -132,7 +134,14 @@ class FoundFolders:
             last in files and files[last].mtime == modified and not shrinks
         )
         signature = combine_signatures(top, listing, signatures)
-        return Folder(signature, files, modified, is_marked, name, spans_machines, may_lack_shards)
+        newest = (path for path, file in files.items() if file.mtime == modified)
+        is_saving = self._share.mirror and any(_is_saved(top / path) for path in newest)
+        return Folder(signature, files, modified, is_marked, name, spans_machines, may_lack_shards, is_saving)
+
+
+def _is_saved(path: Path) -> bool:
+    """Closing a descriptor of a database would drop the locks of a connection in this process."""
+    return not (path.suffix in DATABASES or is_database_file(path)) and has_checkpoint_format(path)
 
 
 def _may_lack_shards(top: Path, files: Collection[str]) -> bool:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from itertools import groupby, pairwise
 from typing import Final
 
-from ringgossip.content.parts import is_note
+from ringgossip.content.parts import is_for_people
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.problems import Problem, problem
@@ -38,7 +38,7 @@ def replaces_model(known: Record, draft: Draft) -> bool:
 def _changes_model(known: Record, draft: Draft) -> bool:
     if not draft.life.undoable or draft.withdrawn or known.withdrawn or known.root == draft.root:
         return False
-    return known.size >= _MIN_BYTES and not (is_bundle(known) or is_note(known.name))
+    return known.size >= _MIN_BYTES and not (is_bundle(known) or is_for_people(known.name))
 
 
 def _skips(known: Record, draft: Draft, started: float) -> bool:

@@ -23,7 +23,6 @@ from posixpath import basename, dirname, splitext
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
-from ringgossip.content.checkpoints import is_log, is_shard
 from ringgossip.content.order import template
 from ringgossip.content.sidecars import CHECKSUMS
 
@@ -34,6 +33,8 @@ _FINAL: Final = re.compile(r".+\.(pth?|pt2|pth\.tar|ckpt|bin|safetensors|keras|n
 _TEMPORARY: Final = re.compile(
     r"(^|/)\.|tmp|(?<![a-z])(temp|partial|incomplete|backup|bak)(?![a-z])", re.IGNORECASE
 )
+_LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
+_SHARD: Final = re.compile(r"(rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
 _COMPANIONS: Final = (*CHECKSUMS, ".json")
 
 
@@ -70,7 +71,12 @@ def is_candidate(name: str) -> bool:
     file = basename(name)
     if _FINAL.fullmatch(file) is None:
         return False  # This includes `best.pth.new`, logs and databases.
-    return _TEMPORARY.search(name) is None and not is_shard(file)
+    return _TEMPORARY.search(name) is None and _SHARD.search(file) is None
+
+
+def is_log(file: str) -> bool:
+    """Return whether a file's name says that it is a log, a table or a database."""
+    return _LOG.search(file) is not None
 
 
 def _is_bystander(name: str) -> bool:

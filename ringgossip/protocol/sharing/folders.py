@@ -4,12 +4,12 @@ A quiet folder need not be whole: its writer may have died while it saved, saved
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from posixpath import basename, dirname, join
+from posixpath import dirname, join
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import is_log, last_file
+from ringgossip.content.checkpoints import last_file
 from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA
 from ringgossip.content.order import numbers
 from ringgossip.content.parts import lacks_parts, parts_of
@@ -30,6 +30,7 @@ class Folder(NamedTuple):
     name: str  # for a symlink, that of its target
     spans_machines: bool = False  # Other ranks have saved their shards elsewhere.
     may_lack_shards: bool = False  # The same, unless it is still being copied.
+    is_saving: bool = True  # Its newest file has the format of a checkpoint.
 
 
 def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:
@@ -53,8 +54,7 @@ def is_misjudged(name: str, folder: Folder, settling: Settling) -> bool:
         return True
     if FIRST_SHARD in folder.files and seen is not None and seen.waited:
         return True  # Some of its files were published before the first shard appeared.
-    newest = (path for path, file in folder.files.items() if file.mtime == folder.modified)
-    return settling.never_settles(name) and all(is_log(basename(path)) for path in newest)  # It is a run.
+    return settling.never_settles(name) and not folder.is_saving  # It is a run, and its log grows.
 
 
 class Completion:

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
 from ringgossip.content.order import numbers, template
-from ringgossip.content.parts import is_note, is_thinner
+from ringgossip.content.parts import is_thinner, without_notes
 from ringgossip.content.record import Record
 from ringgossip.content.steps import Step, Steps, numbered_folders
 from ringgossip.problems import Problem, problem
@@ -77,11 +77,13 @@ def thinner_saves(models: Iterable[Record]) -> dict[Record, str]:
     by_step: dict[tuple[str, tuple[int, ...]], list[Record]] = {}
     for record in models:
         folder = "".join(numbered_folders(record.name)[-1:])
-        if (step := numbers(folder or record.name)) and not is_note(record.name):
+        if step := numbers(folder or record.name):
             by_step.setdefault((template(folder), step), []).append(record)
     series: dict[str, list[list[Record]]] = {}
     for pattern, step in sorted(by_step):
-        series.setdefault(pattern, []).append(by_step[pattern, step])
+        files = by_step[pattern, step]
+        if saved := set(without_notes({file.name: file.life.modified_ns for file in files})):
+            series.setdefault(pattern, []).append([file for file in files if file.name in saved])
     warnings: dict[Record, str] = {}
     for *earlier, last in series.values():
         if lacking := _lacking(last, earlier):
