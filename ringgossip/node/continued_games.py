@@ -23,6 +23,7 @@ from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
+from ringgossip.node.polling import Poll
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.sharing.continuations import possible_continuations
 from ringgossip.storage.published.sources import is_missing
@@ -88,6 +89,7 @@ class ContinuedGames:
 
     async def run(self) -> None:
         """Compare until cancelled."""
+        poll = Poll(CHECK_INTERVAL, max_factor=2)
         while True:
             began = time.thread_time()
             due = self._due()
@@ -96,7 +98,9 @@ class ContinuedGames:
             if self._continued:
                 find = partial(self._find_deliveries, list(self._continued))
                 self._delivered = await self._engine.pools.folders.call(find)
-            await trio.sleep(max(CHECK_INTERVAL, seconds / _MAX_DUTY))
+            if seconds > _MAX_DUTY * CHECK_INTERVAL:
+                await trio.sleep(seconds / _MAX_DUTY - CHECK_INTERVAL)
+            await poll.wait(has_work=bool(self._compared))
 
     def _find_deliveries(self, records: list[Record]) -> dict[Record, Path]:
         """Return where programs still find these files. Blocks."""

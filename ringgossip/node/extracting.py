@@ -21,6 +21,7 @@ from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.node.engine import Engine
+from ringgossip.node.polling import next_tick
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.protocol.replicas.extraction import ExtractJob
 from ringgossip.storage.files.disk import free_bytes, only
@@ -61,7 +62,7 @@ class Extractor:
     async def run(self) -> None:
         """Extract until cancelled."""
         for round_ in count(1):
-            await trio.sleep(INTERVAL)
+            await next_tick(INTERVAL)
             if round_ % _ROUNDS_PER_SWEEP == 0:
                 self._engine.perform(self._core.end_outdated_extracts(trio.current_time()))
             with suppress(OperationFailed):  # Housekeeping reports a disk that fails.

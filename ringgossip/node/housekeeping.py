@@ -33,6 +33,7 @@ from ringgossip.net.core_host import CoreHost
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import TOKEN_WARNING
+from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Effect, Tell
 from ringgossip.protocol.policy.eligibility import DiskUse
@@ -91,13 +92,10 @@ class Housekeeping:
     async def _scrub(self) -> None:
         moved, idle_until = 0, -math.inf
         while True:
-            # Add jitter, because peers that share a disk were often started together.
-            await trio.sleep(SCRUB_INTERVAL * (0.75 + random.random() / 2))
+            await next_tick(SCRUB_INTERVAL)
             before, moved = moved, self._moved()
             try:
-                await self._workers.call(self._store.release_reserve_if_short)
-                swept = await self._workers.call(partial(self._store.sweep_next, SWEEP_FILES))
-                self._host.count("damaged_copies", len(swept))
+                self._host.count("damaged_copies", await self._workers.call(self._sweep))
                 rate = self._scrubbing.bytes_per_second if trio.current_time() >= idle_until else 0
                 is_resting = not rate
                 if self._store.unsure()[0]:
@@ -113,6 +111,11 @@ class Housekeeping:
             if scrubbed.round_done:
                 self._host.count("scrub_rounds")
                 idle_until = trio.current_time() + self._scrubbing.rest_seconds * (0.75 + random.random() / 2)
+
+    def _sweep(self) -> int:
+        """Do the cheap checks, and return how many copies are damaged. Blocks."""
+        self._store.release_reserve_if_short()
+        return len(self._store.sweep_next(SWEEP_FILES))
 
     def _moved(self) -> int:
         counters = self._host.counters
@@ -155,7 +158,7 @@ async def watch_sources(engine: Engine, is_needed: Callable[[Record], bool]) -> 
     workers = engine.pools.folders  # The user's disk may hang, and must not block the other checks.
     query = engine.core.query
     while True:
-        await trio.sleep(SOURCES_INTERVAL)
+        await next_tick(SOURCES_INTERVAL)
         with suppress(StoreError, OperationFailed):
             for record in await workers.call(partial(engine.store.deleted_sources, SOURCE_FILES)):
                 if not is_needed(record):

@@ -13,6 +13,7 @@ from ringgossip._base.text import bytes_text, names_text
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 from ringgossip.node.engine import Engine
+from ringgossip.node.polling import Poll
 from ringgossip.problems import Problem, problem
 from ringgossip.storage.files.places import Place
 
@@ -45,8 +46,9 @@ class OverlayWatch:
     async def run(self) -> None:
         """Check until cancelled."""
         engine = self._engine
+        poll = Poll(INTERVAL, max_factor=2)
         while True:
-            await trio.sleep(INTERVAL)
+            await poll.wait(has_work=bool(self._places))
             with suppress(OperationFailed):  # Disk errors are reported elsewhere.
                 self._places = await engine.pools.chores.call(engine.store.overlays.survey)
                 for record, place in self._places.items():

@@ -14,6 +14,7 @@ import trio
 from ringgossip.identity import Address
 from ringgossip.net.sockets import KEPT, is_literal
 from ringgossip.net.thread_pools import Workers
+from ringgossip.node.polling import Poll
 
 _INTERVAL = 5.0  # seconds between lookups while this node is alone; otherwise `KEPT`
 
@@ -38,6 +39,7 @@ async def watch_seed_names(
     known: dict[Address, list[Address]] = {}
     resolved_at = trio.current_time()
     await trio.sleep(1.0)  # Usually the first address has answered by then, and the others are known members.
+    poll = Poll(_INTERVAL)
     while True:
         names = [seed for seed in seeds() if not is_literal(seed.host)]
         if list(known) != names or is_alone() or trio.current_time() >= resolved_at + KEPT:
@@ -48,4 +50,4 @@ async def watch_seed_names(
             resolved_at = trio.current_time()
             if known != before:
                 found([address for each in known.values() if len(each) > 1 for address in each])
-        await trio.sleep(_INTERVAL)
+        await poll.wait(has_work=bool(names))

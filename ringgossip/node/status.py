@@ -31,6 +31,7 @@ from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expi
 from ringgossip.node.lag import NodeLag
 from ringgossip.node.membership_problems import membership_problems
 from ringgossip.node.overlays import OverlayWatch
+from ringgossip.node.polling import Poll
 from ringgossip.node.results import (
     breaker_to_json,
     copies_to_json,
@@ -279,12 +280,15 @@ class Monitor:
 
     async def run(self) -> None:
         """Keep our report current, so that a member's first request gets the truth, and drop stale labels."""
+        poll = Poll(_REPORT_INTERVAL, max_factor=2)
         while True:
             began = time.thread_time()
             self.lag.sample()
             self.report()
             self.tally.forget_all_but({member.name for member in self.recent_members()})
-            await trio.sleep(max(_REPORT_INTERVAL, (time.thread_time() - began) / _REPORT_SHARE))
+            if (pause := (time.thread_time() - began) / _REPORT_SHARE) > _REPORT_INTERVAL:
+                await trio.sleep(pause - _REPORT_INTERVAL)
+            await poll.wait(has_work=self.lag.seconds() > 0)
 
     def gauges(self) -> Mapping[str, tuple[str, float]]:
         """Return the gauges of `/metrics`, as name -> (help text, value)."""

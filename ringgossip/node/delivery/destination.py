@@ -106,6 +106,7 @@ class Destination:
         self._waiters: dict[Slot, list[_Waiter]] = {}
         self._is_laid_out = False  # whether the ledger's paths were compared with the rules in effect
         self._wake = trio.Event()
+        self._has_searches = trio.Event()
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -241,6 +242,8 @@ class Destination:
                 self.planner.dirty |= {slot: None for slot, one in self._pending.items() if one.due <= now}
                 later = (one.due for one in self._pending.values() if one.due > now)
                 retry_at = max(min(later, default=math.inf), now + 0.5)
+            if self.planner.may_have_older:
+                self._has_searches.set()
             if self.planner.dirty:
                 retry_at = min(retry_at, await self._deliver_batch(files))
                 await trio.lowlevel.checkpoint()
@@ -501,6 +504,9 @@ class Destination:
     async def _fetch_older_versions(self) -> None:
         """Get the missed versions of pointers, sidecars and saves that fit what is here."""
         while True:
+            while not self.planner.may_have_older:
+                self._has_searches = trio.Event()
+                await self._has_searches.wait()
             await trio.sleep(_OLDER_SECONDS)
             for slot, search in self.planner.searches().items():
                 try:
