@@ -7,11 +7,13 @@ import pytest
 import trio
 
 from ringgossip.protocol.delivering_saves import SaveDeliveries
+from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.sharing import saves
 from tests.node.test_accidents import files
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import SLOW, read, write
 from tests.search import virtual_time
+from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import MODELS, Start, on
 
@@ -294,20 +296,11 @@ async def test_rollback_of_a_save_brings_back_all_its_files(run: Run) -> None:
     b={"deliver": [MODELS]},
     c={"deliver": [MODELS]},
 )
-async def test_drain_hands_over_the_last_whole_save_if_half_of_the_next_was_lost(
-    start: Start, a, b, c
-) -> None:
-    await c.stop()
-    for step, size in ((1, 10), (2, 9_000_000)):
-        await write(a.work / "models", "left", b"%d " % step)
-        await write(a.work / "models", "right", b"%d " % step + Random(step).randbytes(size))
-        await trio.sleep(12)
-    await a.stop()
-    await trio.sleep(60)
+async def test_repair_covers_the_last_whole_save_if_half_of_the_next_was_lost(start: Start, a, b, c) -> None:
+    await lose_half_a_save(a, b, c)
     with patch.object(SaveDeliveries, "to_search", return_value=()):  # It would fetch that save by itself.
         await start(c)
-        await trio.sleep(10)
-        assert (await b.peer.drain(60)).complete
+        await trio.sleep(60)
         await b.stop()
     await trio.sleep(30)
     assert [(c.work / "models" / name).read_bytes()[:1] for name in PAIR] == [b"1", b"1"]
@@ -318,17 +311,29 @@ async def test_drain_hands_over_the_last_whole_save_if_half_of_the_next_was_lost
     b={"deliver": [MODELS]},
     c={"deliver": [MODELS]},
 )
-async def test_repair_covers_the_last_whole_save_if_half_of_the_next_was_lost(start: Start, a, b, c) -> None:
-    await c.stop()
-    for step, size in ((1, 10), (2, 9_000_000)):
-        await write(a.work / "models", "left", b"%d " % step)
-        await write(a.work / "models", "right", b"%d " % step + Random(step).randbytes(size))
-        await trio.sleep(12)
-    await a.stop()
-    await trio.sleep(60)
-    with patch.object(SaveDeliveries, "to_search", return_value=()):  # It would fetch that save by itself.
+async def test_drain_hands_over_the_last_whole_save_if_half_of_the_next_was_lost(
+    start: Start, a, b, c
+) -> None:
+    await lose_half_a_save(a, b, c)
+    with (
+        patch.object(SaveDeliveries, "to_search", return_value=()),
+        patch.object(EarlierVersions, "_last_whole_saves", return_value=[]),
+    ):
         await start(c)
-        await trio.sleep(60)
+        await trio.sleep(10)
+        assert (await b.peer.drain(60)).complete
         await b.stop()
     await trio.sleep(30)
     assert [(c.work / "models" / name).read_bytes()[:1] for name in PAIR] == [b"1", b"1"]
+
+
+async def lose_half_a_save(trainer: Machine, holder: Machine, newcomer: Machine) -> None:
+    await newcomer.stop()
+    for step, size in ((1, 10), (2, 9_000_000)):
+        await write(trainer.work / "models", "left", b"%d " % step)
+        await write(trainer.work / "models", "right", b"%d " % step + Random(step).randbytes(size))
+        await trio.sleep(25 * step)
+    await trainer.stop()
+    await trio.sleep(60)
+    held = holder.peer.monitor._engine.core.query.held()
+    assert {(record.name, record.sequence) for record in held} == {("left", 1), ("left", 2), ("right", 1)}

@@ -239,9 +239,17 @@ class Retention:
     def _named(self, entry: bytes, is_exact: bool) -> Record | None:
         """Return our copy of the version that an entry names or, unless `is_exact`, of a later one."""
         if is_exact:
-            return self._versions.stays(entry) or self._placement.own_extract(entry)
+            return (
+                self._versions.stays(entry) or self._placement.own_extract(entry) or self._last_whole(entry)
+            )
         held = self._placement.held_version(entry)
         return None if held is None or _is_later_epoch(held, entry) else held
+
+    def _last_whole(self, entry: bytes) -> Record | None:
+        """Return the previous version that an entry names, if it stays as part of the last whole save."""
+        previous = self._versions.previous_versions() if self._placement.fallbacks else ()
+        named = (record for record in previous if entry_of(record) == entry)
+        return next(filter(self._placement.is_of_last_whole_save, named), None)
 
     def _continuing(self, theirs: Record) -> Record | None:
         """Return our first version after the requester's, if it has all its data.
