@@ -384,9 +384,13 @@ class Catalog:
         hiding = [] if KINDS[kind].live else self.archive.named(kind, name, only_hiding=True)
         return self._named(kind, name, hiding)
 
-    def _named(self, kind: str, name: str, archived: Iterable[Summary] = ()) -> tuple[Record, ...]:
+    def namesakes(self, kind: str, name: str) -> Iterable[Record]:
+        """Return the records of this name that are not archived, in no order."""
         held = self._names[kind].get(name, ())
-        records = (held,) if isinstance(held, Record) else held
+        return (held,) if isinstance(held, Record) else held
+
+    def _named(self, kind: str, name: str, archived: Iterable[Summary] = ()) -> tuple[Record, ...]:
+        records = self.namesakes(kind, name)
         return tuple(sorted((*records, *filter(None, map(self._read, archived))), key=precedence))
 
     def contenders(self, kind: str, name: str) -> list[Record]:

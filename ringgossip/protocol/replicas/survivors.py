@@ -141,13 +141,10 @@ class Survivors:
         current = None if newest is None else self._placement.current(newest)
         if newest is not None and current is not None and entry_of(current) == entry:
             self._suspect(newest, now)
-        for record in () if newest is None else self._catalog.rivals(newest.kind, newest.name):
+        root = version_of(entry)[1]
+        for record in () if newest is None else self._catalog.namesakes(newest.kind, newest.name):
             # A rollback that is not complete anywhere depends on the copies of the older version.
-            if (
-                record.root == version_of(entry)[1]
-                and is_rollback(record)
-                and not self._catalog.unlisted(record)
-            ):
+            if record.root == root and is_rollback(record) and not self._catalog.unlisted(record):
                 self._suspect(record, now)
 
     def copy_found(self, key: ArtifactKey, now: float) -> Out:

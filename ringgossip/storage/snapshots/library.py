@@ -66,6 +66,7 @@ class LibraryConnection:
     def __init__(self, library: ctypes.CDLL, uri: bytes, vfs: bytes | None) -> None:
         self._library = library
         self._results: dict[tuple[str, str], list[tuple[Any, ...]]] = {}
+        self._statements: dict[str, c_void_p] = {}
         self._handle = c_void_p()
         try:
             self._check(library.sqlite3_open_v2(uri, byref(self._handle), _OPEN_READONLY | _OPEN_URI, vfs))
@@ -82,8 +83,7 @@ class LibraryConnection:
 
     def _run(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
         library = self._library
-        statement = c_void_p()
-        self._check(library.sqlite3_prepare_v2(self._handle, query.encode(), -1, byref(statement), None))
+        statement = self._prepared(query)
         try:
             for position, value in enumerate(parameters, 1):
                 self._check(self._bind(statement, position, value))
@@ -96,9 +96,26 @@ class LibraryConnection:
                 columns = range(library.sqlite3_column_count(statement))
                 rows.append(tuple(self._value(statement, column) for column in columns))
         finally:
-            library.sqlite3_finalize(statement)
+            library.sqlite3_reset(statement)
+
+    def _prepared(self, query: str) -> c_void_p:
+        """A sample runs the same few queries for each game, and compiling one takes longer than running it."""
+        if query not in self._statements:
+            if len(self._statements) == _MAX_RESULTS:
+                self._finalize()
+            statement = c_void_p()
+            self._check(
+                self._library.sqlite3_prepare_v2(self._handle, query.encode(), -1, byref(statement), None)
+            )
+            self._statements[query] = statement
+        return self._statements[query]
+
+    def _finalize(self) -> None:
+        while self._statements:
+            self._library.sqlite3_finalize(self._statements.popitem()[1])
 
     def close(self) -> None:
+        self._finalize()
         self._library.sqlite3_close(self._handle)
         self._handle = c_void_p()
 
