@@ -291,6 +291,22 @@ async def test_rollback_of_a_save_brings_back_all_its_files(run: Run) -> None:
     assert steps(run) == [3, 3]
 
 
+@on_peers()
+async def test_log_that_never_pauses_goes_along_with_each_save(run: Run) -> None:
+    with (run.folder / "progress").open("wb", buffering=0) as log:
+        for second in range(1, 46):
+            log.write(b"line\n")
+            virtual_time.touch(run.folder / "progress")
+            if second % 20 == 10:
+                await save_pair(run, second)
+            await trio.sleep(1)
+        assert steps(run) == [30, 30]
+        assert read(run, "progress") in (b"line\n" * lines for lines in range(30, 34))
+        assert run.a.peer.status()["healthy"]
+    await trio.sleep(10)
+    assert read(run, "progress") == b"line\n" * 45
+
+
 @on(
     a={"share": [MODELS | {"mirror": True}], "bandwidth": SLOW},
     b={"deliver": [MODELS]},

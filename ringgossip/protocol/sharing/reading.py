@@ -15,6 +15,7 @@ class Reading(NamedTuple):
     may_pass: bool = True  # If not, raise `PassNotDue` unless the followed pages of a database suffice.
     moved_to: str = ""  # where a file of games can be read that has left its path
     stray_wal: str = ""  # where the WAL can be read that a renamed database has left behind
+    as_far_as_written: bool = False  # Copy a log of a kind whose files do not grow, instead of refusing it.
 
 
 AS_IT_IS: Final = Reading()

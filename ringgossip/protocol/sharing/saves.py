@@ -31,7 +31,7 @@ from ringgossip.protocol.sharing.additions import folders_above
 from ringgossip.protocol.sharing.bystanders import Habit
 from ringgossip.protocol.sharing.early import QUIET_SECONDS
 from ringgossip.protocol.sharing.folders import PARTLY_DELETED
-from ringgossip.protocol.sharing.reading import Evidence
+from ringgossip.protocol.sharing.reading import Evidence, Reading
 from ringgossip.protocol.sharing.rhythm import Rhythm
 from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.protocol.sharing.usual import MAX_PATTERNS, Shape, Usual, shape_of, total
@@ -40,6 +40,7 @@ LONGEST_WAIT: Final = 60.0
 # The files of a larger save travel one by one. Nothing is sent until all are hashed, and with thousands the
 # readers would spend their time on finding out what is still missing.
 MAX_TOGETHER: Final = 256
+_MAX_LOG_BYTES: Final = 64 << 20  # A log is copied for each save. A larger one waits until it settles.
 _MAX_SENT: Final = 10_000  # files that are remembered of a save that never ends
 
 
@@ -125,7 +126,10 @@ class Saves:
         self.waiting = {}
         restless = [name for name in self._unsent if self._habits[name].is_restless and self._is_due(name)]
         alone = [name for name in ready if name not in self._unsent]
-        batches = [*self._from_before_start(ready, now), *self._leaving(now), *self._restless(restless, now)]
+        before_start = list(self._from_before_start(ready, now))
+        leaving = list(self._leaving(now))
+        batches = [*before_start, *leaving, *self._restless(restless, now)]
+        alone += self._logs_to_take_along(alone, now) if leaving else ()
         for batch in batches:
             for name in batch.names:
                 settling.seen[name].take_as_finished()
@@ -350,6 +354,16 @@ class Saves:
             save.files = {name: shape for name, shape in save.files.items() if name not in save.sent}
             save.sent = {}
         yield Batch(settling.in_order(due, self._states), sorted(earlier))
+
+    def _logs_to_take_along(self, ready: Collection[str], now: float) -> list[str]:
+        """A log that never pauses would otherwise stay here. In a mirror of `files` it travels anyway."""
+        settling = self._settling
+        logs = self.logs.difference(ready) if settling.share.mirrors_models else ()
+        due = [name for name in sorted(logs) if settling.may_try(name, now)]
+        small = [name for name in due if settling.seen[name].signature.size <= _MAX_LOG_BYTES]
+        for name in small:
+            settling.seen[name].reading = Reading(as_far_as_written=True)
+        return small
 
     def _why_waiting(self, due: list[str], now: float) -> str:
         """Return why the current save cannot leave yet; empty if it can."""

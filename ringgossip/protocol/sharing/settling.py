@@ -75,7 +75,8 @@ class Seen:
 
     def take_as_finished(self) -> None:
         """Have its next publication read the state that the last scan found."""
-        self.reading = self.reading._replace(finished=(self.signature.size, self.signature.mtime))
+        state = self.signature.size, self.signature.mtime
+        self.reading = self.reading._replace(finished=state, as_far_as_written=False)
         self.unsettled_since = math.inf
 
     @property

@@ -51,6 +51,7 @@ from ringgossip.storage.files.disk import (
     Signature,
     Steps,
     clone,
+    copy_range,
     open_inside,
     place_inside,
     read_at,
@@ -191,6 +192,8 @@ class Publishing:
                 taken = self._snapshot(rules, path, name, progress, inside, recycle, reading)
             elif rules.live:
                 taken = self._jsonl(rules, path, name, progress, inside, recycle, reading)
+            elif reading.as_far_as_written:
+                taken = self._log(rules, path, inside)
             else:
                 taken = self._immutable_file(rules, path, progress, inside, reading)
             displaced = self._await_record(kind, name, str(path), taken)
@@ -418,6 +421,27 @@ class Publishing:
         except BaseException:
             handle.close()
             raise
+
+    def _log(self, rules: Kind, path: Path, inside: Path | None) -> _Read:
+        """Publish a copy of what a log has now. Its next line would invalidate the file itself."""
+        source, before = _open_source(path, inside)
+        temporary = self.temporary_path()
+        try:
+            if not self.live.space.allows_reserve(before.size):
+                raise Unfinished(f"there is no room to copy {path}")
+            with temporary.open("x+b", buffering=0) as copy:
+                copy_range(source, 0, before.size, copy.fileno(), 0)
+                after = Signature.of(os.fstat(source))
+                if not (after.same_file(before) or after.has_grown_from(before)):
+                    raise Unfinished(f"{path} was begun again")
+                hashes = hash_file(partial(read_at, copy.fileno()), before.size, rules.chunk_size)
+                manifest = Manifest(before.size, rules.chunk_size, hashes)
+                self.holdings.manifests.store(manifest)
+                place = self._keep_clone((temporary, os.dup(copy.fileno())), manifest)
+        finally:
+            os.close(source)
+            remove(temporary)
+        return _Read(place, self._remember(rules, path, before.pack(), place, Inspection()))
 
     def _known(self, rules: Kind, path: Path, signature: bytes) -> SourceRow | None:
         row = self._source(rules, path)

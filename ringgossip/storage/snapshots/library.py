@@ -99,7 +99,7 @@ class LibraryConnection:
             library.sqlite3_reset(statement)
 
     def _prepared(self, query: str) -> c_void_p:
-        """A sample runs the same few queries for each game, and compiling one takes longer than running it."""
+        """A sample runs the same few queries for each game, and compiling one costs more than running it."""
         if query not in self._statements:
             if len(self._statements) == _MAX_RESULTS:
                 self._finalize()
