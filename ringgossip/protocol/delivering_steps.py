@@ -86,7 +86,7 @@ class FolderSteps:
         if self._query.unlisted(newest):
             return self._query.visible(newest.key) is not None
         is_here = self._query.holds(newest) or self._query.has_shared_copy(newest)
-        return is_here or not (self._query.is_ours(newest) or self._query.wanting(newest))
+        return is_here or not (self._query.is_ours(newest) or self._query.awaits(newest))
 
 
 def _authors(files: list[Record]) -> str:

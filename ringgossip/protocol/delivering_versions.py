@@ -81,7 +81,7 @@ class FolderVersions:
             return record.withdrawn and bool(record.life.partners)
         if self._query.rivals(slot)[:1] != [record]:
             return False  # Another author's file has that path.
-        return self.is_delivered(slot) or bool(self._query.wanting(record))
+        return self.is_delivered(slot) or self._query.awaits(record)
 
     def is_delivered(self, slot: Slot) -> bool:
         """Return whether a slot holds any version."""

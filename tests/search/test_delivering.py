@@ -360,3 +360,28 @@ async def test_first_shard_of_another_trainer_waits_for_the_rest(start: Start, a
     await a.stop()
     assert await write(b, shards[0]) == ["a", "a", "{}"]
     assert await write(b, shards[1], index) == ["b", "b", "{}"]
+
+
+@on(
+    a={"share": SPOT["share"], "bandwidth": {"send_bytes_per_second": 20_000}},
+    b={"deliver": [MODELS]},
+    c={"want": ["models"]},
+)
+async def test_reader_with_a_full_disk_keeps_its_last_whole_save(start: Start, a, b, c) -> None:
+    await c.stop()
+    await save(a, "models/step-1/net", "models/step-1/config", "models/latest", text="step-1")
+    whole = tree(b)
+    shutil.rmtree(a.work / "models/step-1")
+    (a.work / "models/step-2").mkdir()
+    (a.work / "models/step-2/net").write_bytes(Random(0).randbytes(400_000))
+    for name in ("step-2/config", "latest"):
+        (a.work / "models" / name).write_text("step-2")
+    while not any(found.path for found in b.peer.artifacts() if found.sequence == 2):
+        await trio.sleep(0.5)
+    await b.stop()
+    b.settings["disk"] = {"floor_bytes": 2**60}
+    await start(b)
+    await start(c)
+    await trio.sleep(60)
+    assert b.peer.artifact("models", "a", "step-1/net").unlisted
+    assert tree(b) == whole and (b.work / "models/latest").read_text() == "step-1"

@@ -161,6 +161,7 @@ class Queries(MemberQueries):
 
         # Policy.
         self.wanting = m.rules.wanting
+        self.awaits = m.rules.awaits
         self.wanting_of = m.rules.wanting_of
         self.reader_of = m.rules.reader_of
         self.full_quotas = m.quotas.full

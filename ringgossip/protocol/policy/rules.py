@@ -486,6 +486,15 @@ class Rules:
         matched = first_match(self.settings.want_filters, record)
         return verdict if matched is None else by_filter(self._name, matched)
 
+    def awaits(self, record: Record) -> bool:
+        """Return whether we want a version, or will once our disk has room and this node is ready.
+
+        The other files of its save wait for it then. A full disk must not let the small ones go ahead.
+        """
+        verdict = self.wanting(record)
+        is_postponed = isinstance(verdict, No) and verdict.code in ("disk", "status")
+        return self.takes(record) if is_postponed else bool(verdict)
+
     def takes(self, record: Record) -> bool:
         """Return whether our role, `want:` or filters select a version, regardless of all other rules."""
         return selects(self.myself(), record)

@@ -71,7 +71,7 @@ class LastCheckpoints:
         """Return whether we hold a file, or will never get it: a backup node may have only some of a step."""
         if self._catalog.unlisted(newest):
             return bool(self._versions.held(newest.key))
-        is_awaited = self._rules.wanting(newest) and not self._versions.is_ours(newest)
+        is_awaited = self._rules.awaits(newest) and not self._versions.is_ours(newest)
         return self._inventory.holds(newest) or not is_awaited
 
     def _replacements(self, record: Record, end: Record) -> list[Record]:
@@ -121,7 +121,7 @@ class LastCheckpoints:
             held = sorted(self._versions.held(key), key=lambda record: -record.sequence)
             if newest is not None and newest.withdrawn:
                 return [newest, *held]
-            return held if newest is None or self._rules.wanting(newest) else held or None
+            return held if newest is None or self._rules.awaits(newest) else held or None
 
         return WholeSaves(versions)
 
@@ -137,8 +137,8 @@ class LastCheckpoints:
         step = self._catalog.steps.of(other)
         if step is not None and record.name.startswith(step.folder) and other.origin != record.origin:
             return False
-        if is_bundle(other) or (record.life.partners and other.life.published_at <= record.life.published_at):
-            return False  # The file of another rank is of the same series.
+        if is_bundle(other) or _may_be_of_one_checkpoint(record, other):
+            return False
         if is_mirrored(record) and is_thinner(other, record):
             return False
         # What its author has published since, and still lists, replaces it whatever the files' times.
@@ -146,6 +146,16 @@ class LastCheckpoints:
         if is_since and not other.life.pinned and not self._catalog.is_unlisted(other.key):
             return True
         return position(other) > position(record)
+
+
+def _may_be_of_one_checkpoint(record: Record, other: Record) -> bool:
+    """The file of another rank is of the same series. But one save may also hold several checkpoints.
+
+    A run was copied, or an evaluation has added a file to each. `newest` then ends all but the last ones.
+    """
+    if not record.life.partners or other.life.published_at > record.life.published_at:
+        return False
+    return is_mirrored(record) or record.name.partition("/")[0] == other.name.partition("/")[0]
 
 
 def _is_later_save(old: Record, other: Record) -> bool:
