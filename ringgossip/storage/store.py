@@ -158,6 +158,7 @@ class Store:
         self.discard = self._publishing.discard
         self.temporary_path = self._publishing.temporary_path
         self.is_misnamed = self._publishing.is_misnamed
+        self.has_lines = self._publishing.has_lines
         self.take_over = self._publishing.take_over
         self.reserve = self._receiving.reserve
         self.older = self._receiving.older

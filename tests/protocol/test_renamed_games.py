@@ -10,7 +10,7 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import EPOCH, Life
 from ringgossip.protocol.catalog.drafts import draft_of, following, with_epoch
 from ringgossip.protocol.sharing.continuations import possible_continuations
-from ringgossip.protocol.sharing.renames import has_earlier_files, likely_file
+from ringgossip.protocol.sharing.renames import InodeRenames, has_earlier_files, likely_files
 
 
 def test_record_of_json_lines_shows_that_its_name_had_an_earlier_file():
@@ -60,4 +60,27 @@ def test_renamed_file_is_told_from_others_with_its_mtime():
     record = Origin().record(manifest_of(1), "old.jsonl", metadata={EPOCH: "x"}, life=Life(modified_ns=5))
     extra_bytes = {"b.jsonl": 9, "c.jsonl.1": 0, "d.jsonl": -1}
     files = {name: Signature(record.size + extra, 5, 5, 1) for name, extra in extra_bytes.items()}
-    assert likely_file(record, files) == "c.jsonl.1"
+    assert likely_files(record, files, 3) == ["c.jsonl.1", "b.jsonl"]
+
+
+def rotated_twice() -> InodeRenames:
+    renames = InodeRenames()
+    for files in ({"g.db": 1}, {"first.db": 1, "g.db": 2}, {"first.db": 1, "second.db": 2}):
+        renames.scanned(files, files)
+    return renames
+
+
+def test_each_file_that_a_name_has_had_is_a_candidate():
+    renames, candidates = rotated_twice(), []
+    while renames.pending:
+        candidates.append(renames.pending["g.db"])
+        renames.rule_out("g.db")
+        renames.scanned(["first.db", "second.db"], {})
+    assert candidates == ["second.db", "first.db"]
+
+
+def test_earlier_file_is_followed_once_the_last_one_is_deleted():
+    renames = rotated_twice()
+    for _ in range(4):
+        renames.scanned(["first.db"], {})
+    assert renames.pending == {"g.db": "first.db"}

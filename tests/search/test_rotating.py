@@ -3,10 +3,12 @@
 import gzip
 import shutil
 from pathlib import Path
+from random import Random
 from unittest import mock
 
 import trio
 
+from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.peer import queries
 from tests.search.files import content, files_in, labels
 from tests.search.machine import Machine
@@ -44,6 +46,63 @@ async def test_truncation_while_the_peer_is_down_delivers_no_game_twice(start: S
     await a.programs.rotate(await play(a), "truncating")
     await start(a)
     await trio.sleep(25)
+    assert delivered(b) == sorted(a.programs.labels)
+
+
+@on(**PAIR)
+async def test_name_ends_although_its_next_file_was_rotated_unpublished(start: Start, a, b) -> None:
+    path = await play(a)
+    await trio.sleep(3)
+    await b.stop()  # The old name cannot end until another node has the new one.
+    await a.programs.rotate(await play(a), "renaming")
+    path.write_text('{"id": ')
+    await trio.sleep(3)
+    await a.programs.rotate(await play(a), "renaming")
+    await trio.sleep(3)
+    await start(b)
+    await trio.sleep(25)
+    assert delivered(b) == sorted(a.programs.labels)
+    assert not a.peer.monitor._engine.core.query.is_current_name(ArtifactKey("games", "a", "s.jsonl"))
+
+
+@on(**PAIR)
+async def test_copy_is_found_among_the_files_of_other_workers(start: Start, a, b) -> None:
+    for is_running in (True, False):
+        paths = [await play(a, f"{worker}.jsonl") for worker in "xyz"]
+        await trio.sleep(8)
+        if not is_running:
+            await a.stop(cleanly=True)
+        for path in paths:
+            await a.programs.rotate(path, "truncating")
+        if not is_running:
+            await start(a)
+        await trio.sleep(25)
+        assert delivered(b) == sorted(a.programs.labels), is_running
+
+
+@on(a=PAIR["a"] | {"bandwidth": {"send_bytes_per_second": 20_000}}, b=PAIR["b"])
+async def test_renamed_games_do_not_return_while_the_next_file_is_on_its_way(start: Start, a, b) -> None:
+    path = await play(a)
+    await trio.sleep(3)
+    await a.programs.rotate(path, "renaming")
+    await trio.sleep(15)
+    path.write_text(f'["{Random(0).randbytes(1_000_000).hex()}"]\n')
+    await trio.sleep(8)
+    assert b.peer.missing and delivered(b) == sorted(a.programs.labels)
+
+
+@on(**PAIR)
+async def test_trainer_that_has_drained_gets_renamed_games_once(start: Start, a, b) -> None:
+    paths = [await play(a, name) for name in ("early.jsonl", "last.jsonl")]
+    await trio.sleep(3)
+    await b.peer.drain(1)
+    paths[0].rename(f"{paths[0]}.1")
+    await trio.sleep(15)
+    assert delivered(b) == sorted(a.programs.labels)
+    paths[1].rename(f"{paths[1]}.1")
+    await a.peer.drain(5)
+    await a.stop(cleanly=True)
+    await trio.sleep(3)
     assert delivered(b) == sorted(a.programs.labels)
 
 

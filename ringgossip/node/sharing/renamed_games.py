@@ -2,16 +2,17 @@
 
 Programs write their last games just before the rename, so only the inode is the same, and a new file often
 gets the inode of a deleted one. The inode therefore only names a candidate, which `same_games.py` verifies.
-A rotation may also copy JSON Lines and then truncate them, as logrotate's `copytruncate` does. The candidate
-is then the next file that is long enough. Once a node that stays holds the new name, the old name
+A rotation may also copy JSON Lines and then truncate them, as logrotate's `copytruncate` does. So JSON Lines
+to which no inode leads are looked for by their bytes. Once another node holds the new name, the old name
 
-- is withdrawn, if the new name has every game that it ever stood for;
-- else stays listed, so that its earlier files keep their copies, and is marked as renamed. That ends only
-  its deliveries, until it gets a new version.
+- is withdrawn, if that node stays, and the new name has every game that the old one ever stood for;
+- else stays listed, so that its games keep their copies, and is marked as renamed. That ends only its
+  deliveries, until it gets a new version.
 
 If the comparison leaves a doubt, both names are delivered, and `status` warns.
 """
 
+import math
 import shlex
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -30,17 +31,18 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
-from ringgossip.node.sharing.same_games import Verdict, compare
+from ringgossip.node.sharing.same_games import Verdict, compare, find_lines
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.renames import InodeRenames, has_earlier_files, likely_file
+from ringgossip.protocol.sharing.renames import InodeRenames, has_earlier_files, likely_files
 from ringgossip.storage.published.sources import is_missing
 
 _POLL_INTERVAL: Final = 0.5
 _PASSING_SECONDS: Final = 10.0  # A holder also keeps a superseded version while a peer downloads it.
 _FLUSH_SECONDS: Final = 3.0  # A stop waits this long at most: no data depends on it.
 _MAX_GROWN: Final = 32  # Only the files published last may have been written while no peer ran.
+_MAX_TRIED: Final = 1024  # files whose first chunk one scan reads, in search of copies
 _MAX_WARNINGS: Final = 5
 
 
@@ -64,6 +66,7 @@ class RenamedGames:
         self._is_first_scan = True
         self._doubts: dict[Record, str] = {}  # the last version of an old name -> the new name
         self._following: set[str] = set()
+        self._flush_until = -math.inf
         self._comparing = trio.Lock()
 
     async def scanned(
@@ -83,7 +86,7 @@ class RenamedGames:
             await self._note_renames_before_start(found, inodes, workers)
         self._found = found
         self._renames.scanned(found, inodes)
-        self._follow_copies(found, refused)
+        await self._follow_copies(found, refused, workers)
         for old in sorted(self._renames.pending.keys() - self._following):
             self._following.add(old)
             nursery.start_soon(self._follow, old)
@@ -93,20 +96,32 @@ class RenamedGames:
         """Whether an old name has yet to end, or its file to be found."""
         return bool(self._renames.pending or self._renames.without_successor())
 
-    def _follow_copies(self, found: Mapping[str, Signature], refused: Collection[str]) -> None:
-        for old in self._renames.without_successor():
-            record = None if old in found else self._records.listed(old)
-            if record is None or not record.is_jsonl or record.life.has_offloaded_games:
-                continue
-            if copy := likely_file(record, {name: found[name] for name in found if name not in refused}):
-                self._renames.copied(old, copy)
+    async def _follow_copies(
+        self, found: Mapping[str, Signature], refused: Collection[str], workers: Workers
+    ) -> None:
         for old, new in list(self._renames.pending.items()):
             if new in refused and (record := self._records.listed(old)) and record.is_jsonl:
-                self._renames.forget(old)  # It was compressed, or the guess was wrong.
+                self._renames.rule_out(old)  # It was compressed, or another file has got the inode.
+        gone = (self._records.listed(old) for old in self._renames.without_successor() if old not in found)
+        lost = [record for record in gone if record and record.is_jsonl and not record.life.renamed]
+        lost = [record for record in lost if not record.life.has_offloaded_games]
+        if not lost:
+            return
+        listed = {name: self._records.listed(name) for name in found if name not in refused}
+        files = {name: found[name] for name, record in listed.items() if record is None or record.is_jsonl}
+        unpublished = {name for name in files if listed[name] is None}
+        find = partial(
+            find_lines, unpublished=unpublished, folder=self._share.folder, store=self._engine.store
+        )
+        for record in lost:
+            names = likely_files(record, files, max(1, _MAX_TRIED // len(lost)))
+            if names and (copy := await workers.call(partial(find, record, names))):
+                self._renames.copied(record.name, copy)
 
     async def flush(self, scan_now: Callable[[], None]) -> None:
         """Wait briefly until the old names have ended. A job often renames its file just before it stops."""
-        with trio.move_on_after(_FLUSH_SECONDS):
+        self._flush_until = trio.current_time() + _FLUSH_SECONDS
+        with trio.move_on_at(self._flush_until):
             while self._renames.pending:
                 scan_now()
                 await trio.sleep(_POLL_INTERVAL)
@@ -137,7 +152,7 @@ class RenamedGames:
         for number, record in enumerate(missing):
             is_recent = number < _MAX_GROWN
             files = found if is_recent and record.is_jsonl else by_mtime.get(record.life.modified_ns, {})
-            inode = inodes.get(likely_file(record, files) or "")
+            inode = next(map(inodes.get, likely_files(record, files, 1)), None)
             if is_recent and not record.is_jsonl:
                 with suppress(StoreError):
                     sample = await workers.call(partial(self._engine.store.sample_of, record))
@@ -168,12 +183,15 @@ class RenamedGames:
             return True
         if after is None or after.life.renamed:
             return False
-        if after.life.published_at < before.life.published_at and after.root != before.root:
+        is_earlier = after.life.published_at < before.life.published_at
+        if is_earlier and after.life.modified_ns <= before.life.modified_ns and after.root != before.root:
             # Either `before` is of the next file already, or `after` of the file which the rename replaced.
             return self._is_reused(old) and before.life.modified_ns > self._found[new].mtime
         match verdict := await self._verify(before, after):
             case Verdict.OTHER_FILE:
-                return self._is_current(before, after)
+                if self._is_current(before, after):
+                    self._renames.rule_out(old)
+                return False
             case Verdict.UNKNOWN:
                 put_newest(self._doubts, before, new, _MAX_WARNINGS)
                 return self._is_current(before, after)
@@ -185,14 +203,17 @@ class RenamedGames:
         query = self._engine.core.query
         passing_until = trio.current_time() + _PASSING_SECONDS
         while self._is_current(before, after):
-            if query.is_safe(after, Purpose.DELETED_FILE):
-                may_withdraw = verdict is Verdict.HAS_ALL_GAMES and not self._has_other_files(before)
-                # What a holder keeps beside the last version may be an earlier file that we have forgotten.
-                if may_withdraw and not query.has_kept_versions(before.key.hash):
-                    await self._withdraw(before.key, after.name)
-                    return True
-                if not may_withdraw or trio.current_time() >= passing_until:
-                    self._engine.perform(self._engine.core.mark_renamed(before, trio.current_time()))
+            is_safe = query.is_safe(after, Purpose.DELETED_FILE)
+            may_withdraw = verdict is Verdict.HAS_ALL_GAMES and not self._has_other_files(before)
+            # What a holder keeps beside the last version may be an earlier file that we have forgotten.
+            if is_safe and may_withdraw and not query.has_kept_versions(before.key.hash):
+                await self._withdraw(before.key, after.name)
+                return True
+            # The mark removes no copy, so a holder that is leaving will do. It may be the trainer.
+            is_held = is_safe or bool(query.confirmed_holders(after))
+            is_overdue = trio.current_time() >= passing_until or trio.current_time() < self._flush_until
+            if is_held and (is_overdue or not may_withdraw):
+                self._engine.perform(self._engine.core.mark_renamed(before, trio.current_time()))
             await trio.sleep(_POLL_INTERVAL)
         is_ended = not query.is_current_name(before.key)
         if is_ended:

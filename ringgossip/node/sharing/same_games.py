@@ -1,15 +1,19 @@
 """Compare two of our versions, to find out whether one is the other's file of games under a new name."""
 
+import os
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip.collecting.containment import Version, missing_game
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.descent import has_fewer_games
 from ringgossip.content.kinds.jsonl import SKIPPED_BYTES
+from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.protocol.catalog.delivered import Content
@@ -45,9 +49,37 @@ def compare(
         return Verdict.OTHER_FILE if has_fewer_games(before, after) else Verdict.UNKNOWN
 
 
+def find_lines(
+    record: Record, names: Sequence[str], *, unpublished: Container[str], folder: Path, store: Store
+) -> str | None:
+    """Return the first of these files that begins with a version of JSON Lines. Blocks."""
+    manifest = None
+    with suppress(StoreError):
+        manifest = store.manifest_of(record)
+    start = _start(record)
+    for name in names if manifest else names[:1]:  # Without the manifest, each try reads a whole file.
+        with suppress(*_UNREADABLE):
+            if name in unpublished and not store.has_lines(folder / name, name):
+                continue  # Closing a database would drop the locks of a program that embeds this peer.
+            may_match = manifest is None or _has_first_chunk(folder / name, manifest, start)
+            if may_match and begins_with(folder / name, Content.of(record), start):
+                return name
+    return None
+
+
+def _has_first_chunk(file: Path, manifest: Manifest, start: int) -> bool:
+    with open_fd(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY) as fd:
+        chunk = os.pread(fd, min(manifest.size, manifest.chunk_size), start)
+    return hash_bytes(chunk) == manifest.chunk_hash(0)
+
+
+def _start(record: Record) -> int:
+    skipped = record.metadata.get(SKIPPED_BYTES)
+    return skipped if isinstance(skipped, int) else 0
+
+
 def _compare_lines(before: Record, after: Record, file: Path) -> Verdict:
-    skipped = after.metadata.get(SKIPPED_BYTES)
-    start = skipped if isinstance(skipped, int) else 0
+    start = _start(after)
     contents = map(Content.of, (before, after))
     if before.size <= after.size and all(begins_with(file, content, start) for content in contents):
         return Verdict.HAS_ALL_GAMES

@@ -9,6 +9,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import is_older, latest, precedence
 from ringgossip.content.record import ArtifactKey, Record
@@ -33,6 +34,14 @@ def outranks(kind: str, other: str) -> bool:
 
 def _is_prefix(record: Record, delivered: Entry | None) -> bool:
     return delivered is not None and record.key != delivered.key and record.root.hex() in delivered.prefixes
+
+
+def _may_have_other_name(local: Record, counting: Record | None, delivered: Entry | None) -> bool:
+    """A rotation has emptied a path. While its next file is on the way, the old games must not return."""
+    if counting is None or local.sequence >= counting.sequence:
+        return local.life.renamed
+    is_earlier_file = descent(local, counting) is Descent.NEW_EPOCH
+    return local.life.renamed or (delivered is None and is_earlier_file)
 
 
 class Slot(NamedTuple):
@@ -242,6 +251,8 @@ class Choice:
         # would never be delivered. Another author's will not: it may be a leftover.
         eligible = (record for record in listed if counting is None or record.key == counting.key)
         local = latest(map(self.readable, eligible))
+        if local is not None and _may_have_other_name(local, counting, delivered):
+            return None
         if local is None or slot.origin:
             return local
         later = (rival for rival in self._in_play(slot) if rival.key != local.key and is_older(local, rival))

@@ -6,6 +6,7 @@ appears with those three was renamed. Any other disappearance is a deletion, whi
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from heapq import nsmallest
 from typing import Final
 
 from ringgossip._base.signature import Signature
@@ -14,6 +15,8 @@ from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.drafts import has_earlier_epoch
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
+_MAX_EARLIER: Final = 8  # files that had one name, and are followed beside the last of them
+_NO_FILE: Final = (-1, 0, 0)
 
 
 @dataclass(slots=True)
@@ -63,11 +66,28 @@ class Renames:
 
 
 class InodeRenames(Renames):
-    """Follows files that are written until their rename. A match is only a candidate: inodes are reused."""
+    """Follows files that are written until their rename. A match is only a candidate: inodes are reused.
+
+    A name may be rotated again before its next file is published. Its version is then of an earlier file, so
+    the files that it has had are candidates in turn, the last one first.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._files: dict[str, Signature] = {}
+        self._earlier: dict[str, list[_OldName]] = {}
+
+    def disappeared(self, name: str, signature: Signature, links: Collection[str] = ()) -> None:
+        """Note that a name has lost its file. `links` are other names that the file had before."""
+        if name in self._old:
+            self._earlier[name] = [*self._earlier.get(name, ()), self._old[name]][-_MAX_EARLIER:]
+        super().disappeared(name, signature, links)
+
+    def rule_out(self, name: str) -> None:
+        """Note that an old name's candidate is not the file of its version."""
+        earlier = self._earlier.get(name)
+        self._old[name] = earlier.pop() if earlier else _OldName(_NO_FILE, ())
+        self.pending.pop(name, None)
 
     def _is_back(self, old: _OldName, now_there: Signature | None) -> bool:
         """A new file replaces nothing while it is empty, which it may stay."""
@@ -81,15 +101,16 @@ class InodeRenames(Renames):
         """Stop following an old name. It is no longer pending, even before the next scan."""
         super().forget(name)
         self.pending.pop(name, None)
+        self._earlier.pop(name, None)
 
     def without_successor(self) -> list[str]:
         """Return the old names whose files the last scan has not found under another name."""
         return [name for name in self._old if name not in self.pending]
 
     def copied(self, old: str, new: str) -> None:
-        """Follow a file in place of one that was truncated or deleted, because it may be a copy of that."""
-        if new in self._files:
-            self.disappeared(old, self._files[new])
+        """Follow a file in place of one that was truncated or deleted, because it is a copy of that."""
+        if new in self._files and old in self._old:
+            self._old[old] = _OldName(self._files[new].identity(), ())
             self.pending[old] = new
 
     def scanned(self, names: Collection[str], inodes: Mapping[str, int]) -> None:
@@ -108,17 +129,22 @@ class InodeRenames(Renames):
         for name, inode in inodes.items():
             self.had_inode(name, inode)
         self.update(self._files)
+        for name in self._earlier.keys() - self._old.keys():
+            if self._earlier[name]:
+                self.rule_out(name)  # Its last file was deleted.
+            else:
+                del self._earlier[name]
 
 
-def likely_file(record: Record, files: Mapping[str, Signature]) -> str | None:
-    """Guess which of these files is the source of a version, renamed and maybe longer."""
+def likely_files(record: Record, files: Mapping[str, Signature], limit: int) -> list[str]:
+    """Return the files that may be a version's source, renamed and maybe longer: the likeliest first."""
     possible = (
         (file.mtime, abs(file.size - record.size), name)
         for name, file in files.items()
         if file.mtime >= record.life.modified_ns
         if file.size >= record.size or not record.is_jsonl  # A database may have pages in its WAL.
     )
-    return min(possible, default=(None,))[-1]  # Later files were begun after it.
+    return [name for _, _, name in nsmallest(limit, possible)]  # Later files were begun after it.
 
 
 def has_earlier_files(record: Record, held: Iterable[Record]) -> bool:

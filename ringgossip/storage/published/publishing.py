@@ -284,7 +284,11 @@ class Publishing:
 
     def is_misnamed(self, path: Path, name: str) -> bool:
         """Return whether a file of games has another format than its name announces."""
-        return self._is_lines(KINDS["games"], path, name) != is_jsonl_name("games", name)
+        return self.has_lines(path, name) != is_jsonl_name("games", name)
+
+    def has_lines(self, path: Path, name: str) -> bool:
+        """Return whether a file of games would be published as JSON Lines."""
+        return self._is_lines(KINDS["games"], path, name)
 
     def _is_lines(self, rules: Kind, path: Path, name: str) -> bool:
         """The content decides. The name only chooses who reads it, and the message if it is neither."""
