@@ -42,14 +42,15 @@ class Node:
         self.guard = self.m.guard
         self.serial = count(1)
 
-    def sign(self, name="a", kind="models", by="author", metadata=(), withdrawn=False, **life):
+    def sign(self, name="a", kind="models", by="author", metadata=(), withdrawn=False, root=b"", **life):
         """Return the next record of a name. Its content is new, unless it is a withdrawal."""
         known = next(iter(self.m.catalog.named(kind, name)), None)
         serial = next(self.serial)
         return make_record(
             kind=kind, origin=by, name=name, sequence=known.sequence + 1 if known else 1, stamp=serial,
             store=self.own_store if by == "here" else b"another!", size=1, chunk_size=2**20,
-            root=known.root if withdrawn else serial.to_bytes(32, "little"), metadata=dict(metadata),
+            root=known.root if withdrawn else root or serial.to_bytes(32, "little"),
+            metadata=dict(metadata),
             signer=self.cores[by].me, cluster="", sign=lambda _: bytes(64), withdrawn=withdrawn,
             life=Life(**{"published_at": serial} | life),
         )  # fmt: skip

@@ -1,9 +1,11 @@
 """The kept predecessors of a JSON Lines file that is rotated many times."""
 
+import pytest
+
 from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.protocol.core import CompareGames
 from ringgossip.protocol.replicas.predecessors import INTERVAL
-from tests.protocol.test_guard import Node
+from tests.protocol.test_guard import FUTURE, Node
 
 
 class Holder(Node):
@@ -75,3 +77,19 @@ def test_games_are_not_left_to_a_version_that_gc_is_to_remove() -> None:
     holder.add(3, since=1)
     holder.compare()
     assert holder.held() == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("terms", "is_withdrawn", "stays"),
+    [({}, False, False), ({}, True, True), (FUTURE, False, True), ({"by": "lasting"}, False, True)],
+    ids=["listed", "withdrawn", "expires earlier", "another author's"],
+)
+def test_predecessor_goes_only_for_a_twin_that_lasts(terms: dict, is_withdrawn: bool, stays: bool) -> None:
+    holder = Holder()
+    first = holder.add(1)
+    holder.add(2)
+    twin = holder.hold("g.jsonl.1", "games", metadata=first.metadata, root=first.root, **terms)
+    if is_withdrawn:
+        holder.withdraw(twin)
+    holder.compare()
+    assert holder.inventory.holds(first) == stays

@@ -39,6 +39,19 @@ async def test_each_rotated_game_is_delivered_once(start: Start, a: Machine, b: 
 
 
 @on(**PAIR)
+async def test_holder_stores_each_rotated_game_once(start: Start, a: Machine, b: Machine) -> None:
+    await play(a)
+    for _ in range(4):
+        await trio.sleep(3)
+        await a.programs.rotate(await play(a), "renaming")
+        (a.work / "games/s.jsonl.3").unlink(missing_ok=True)
+        await play(a)
+    await trio.sleep(45)
+    stored = [label for path in files_in(b.data / "replicas") for label in labels(content(path))]
+    assert sorted(stored) == sorted(a.programs.labels)
+
+
+@on(**PAIR)
 async def test_truncation_while_the_peer_is_down_delivers_no_game_twice(start: Start, a, b) -> None:
     await play(a)
     await trio.sleep(3)

@@ -2,7 +2,8 @@
 
 A predecessor that stays has a witness: one game that no other version has. Later rounds look up only that
 game, and only in versions that are new, so a large database is not compared again with every version. JSON
-Lines and `files` are compared as bytes: such a predecessor goes if another version begins with it.
+Lines and `files` are compared as bytes: such a predecessor goes if another version begins with it. The
+versions of the same author's other names count too (`other_names.py`).
 
 A file that is rotated every hour leaves thousands of predecessors. To keep the work linear, each is compared
 only with its neighbours and the oldest, and only the newest few with every new version. Earlier epochs, and
@@ -19,6 +20,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, CompareGames, GameId, Out, RemoveCopy
 from ringgossip.protocol.replicas.claims import blocking, claims_text
 from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.other_names import OtherNames
 
 INTERVAL: Final = 10.0
 _REMEDY: Final = "`withdraw --up-to` on its author, and then `gc --force`, remove it"
@@ -32,7 +34,7 @@ class Stays(NamedTuple):
 
     reason: str
     witness: GameId = ()  # a game that no other version has
-    checked: frozenset[int] = frozenset()  # the sequences of the versions known to lack that game
+    checked: frozenset[bytes] = frozenset()  # the roots of the versions known to lack that game
     retry_at: float = 0.0
 
 
@@ -107,6 +109,7 @@ class Predecessors:
         kept = self._records()
         self._stays = {record: self._stays[record] for record in kept if record in self._stays}
         self._claimed = {}
+        other_names = OtherNames(self._inventory, self._versions, self._guard)
         for record in kept:
             by_key.setdefault(record.key, []).append(record)
         for records in by_key.values():
@@ -116,11 +119,13 @@ class Predecessors:
             newer: list[Record] = []
             for index, record in enumerate(records, 1):
                 near = (*newer[-_NEIGHBOURS:], *records[index : index + _NEIGHBOURS], records[-1])
-                yield from self._consider(record, list(dict.fromkeys(near)), len(newer))
+                yield from self._consider(record, list(dict.fromkeys(near)), len(newer), other_names)
                 if self._inventory.holds(record):
                     newer.append(record)
 
-    def _consider(self, record: Record, siblings: list[Record], newer: int) -> _Round:
+    def _consider(
+        self, record: Record, siblings: list[Record], newer: int, other_names: OtherNames
+    ) -> _Round:
         """Propose the removal of `record` if it is redundant. `newer` is the number of later predecessors."""
         visible = self._versions.visible(record.key)
         if visible is None or not self._inventory.holds(record):
@@ -134,10 +139,13 @@ class Predecessors:
             yield self._removal(record, cause, "it has expired")
         elif record.life.offloaded or record.is_folder:
             self._stays[record] = Stays(FORKED)
+        elif twin := other_names.twin(record):
+            yield self._removal(record, cause, f"{twin.name} has the same games", (visible, twin))
         else:
             others = [
                 other for other in siblings if other != record and self._guard.can_stand_in(other, record)
             ]
+            others += other_names.longer_lines(record)
             yield from self._compare(record, visible, others, is_recent=newer < _NEIGHBOURS)
 
     def _compare(self, record: Record, visible: Record, siblings: list[Record], *, is_recent: bool) -> _Round:
@@ -145,7 +153,7 @@ class Predecessors:
         before = self._stays.get(record, Stays(""))
         others = (visible, *siblings)
         watched = others if is_recent or not before.witness else siblings
-        unchecked = tuple(other for other in watched if other.sequence not in before.checked)
+        unchecked = tuple(other for other in watched if other.root not in before.checked)
         if not unchecked or self._now < before.retry_at:
             return
         found = _CONTAINED
@@ -161,7 +169,7 @@ class Predecessors:
             reason = f"it cannot be compared: {found.problem}"
             self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)
         elif found.missing:
-            checked = frozenset(other.sequence for other in others)
+            checked = frozenset(other.root for other in others)
             self._stays[record] = Stays("", found.missing, checked)
 
     def _removal(
