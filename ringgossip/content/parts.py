@@ -76,8 +76,8 @@ def lacks_parts(parts: bytes, of: bytes) -> bool:
 
 def is_thinner(new: Record, old: Record) -> bool:
     """Return whether `new` lacks files of `old`, and so must not end it."""
-    if new.life.parts and old.is_folder and not old.life.parts:
-        return new.size < BULK * old.size  # A command or an older release has published `old`.
+    if old.is_folder and bool(new.life.parts) != bool(old.life.parts):
+        return new.size < BULK * old.size  # A command or an older release has published one of them.
     return lacks_parts(new.life.parts, of=old.life.parts)
 
 

@@ -47,6 +47,8 @@ def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
         except OSError:
             return b"", b""  # The store reports it.
         files = {path: files[path] for path in files if not Path(path).match(SAFETENSORS_TEMPORARY)}
+        if expected.is_checkpoint and not files:
+            raise _stump(source, expected, "has only temporary files")
         saved = without_notes({path: files[path].st_mtime_ns for path in files}, expected.last_file)
         parts = _check_folder(source, files, saved, expected)
         return parts, file_names_of(saved) if parts else b""

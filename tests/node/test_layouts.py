@@ -155,6 +155,13 @@ async def test_finished_save_of_an_adapter_replaces_that_of_a_full_run(run: Run)
 
 
 @on_peers()
+async def test_folder_with_only_a_temporary_file_replaces_nothing(run: Run) -> None:
+    await run.save("checkpoint_1/weights")
+    await run.save("checkpoint_2/.tmpNe7NLl", delete="checkpoint_1")
+    assert run.listed() == {"checkpoint_1/"} and run.delivered() == {"checkpoint_1"}
+
+
+@on_peers()
 async def test_cut_text_holds_a_folder_back_unless_it_was_added_after_the_save(run: Run) -> None:
     for folder, pause in (("checkpoint_1", 8), ("checkpoint_2", 0)):
         await run.save(f"{folder}/weights", rest=pause)
