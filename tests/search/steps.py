@@ -433,7 +433,9 @@ class Steps:
     def _is_lost_and_superseded(self, machine: Machine, name: str) -> bool:
         """Return whether no running peer holds a checkpoint, while `machine` has a later one."""
         running = (other.peer for other in self._machines.values() if other.peer is not None)
-        held = {found.name.removesuffix("/") for peer in running for found in peer.artifacts() if found.path}
+        # A path alone may be that of a checkpoint which had this name, and was deleted.
+        copies = (found for peer in running for found in peer.artifacts() if found.complete or found.fallback)
+        held = {found.name.removesuffix("/") for found in copies if found.path}
         here = filter(self._is_finished, machine.inbox.glob(f"models/{SERIES}"))
         return name not in held and any(number(path.name) > number(name) for path in here)
 
