@@ -252,6 +252,40 @@ async def test_wait_for_all_accepts_the_version_that_a_pointer_holds(start: Star
     assert "keeps version 1" in "".join(one.warning for one in await b.peer.wait_for_all("models"))
 
 
+STEPS, LATEST = MODELS | {"match": "step-*"}, MODELS | {"match": "latest", "after": "step-*"}
+
+
+async def write(machine: Machine, name: str, text: str) -> None:
+    (machine.work / "models" / name).write_text(text)
+    virtual_time.touch(machine.work / "models" / name)
+    await trio.sleep(2)
+
+
+@on(a={"share": [STEPS | {"mirror": True}, LATEST]}, b={"deliver": [MODELS]})
+async def test_pointer_keeps_a_target_that_was_deleted_while_it_settled(start: Start, a, b) -> None:
+    await write(a, "step-1", "1")
+    await write(a, "step-2", "2")
+    await until_quiet()
+    await write(a, "latest", "step-2")
+    (a.work / "models/step-2").unlink()
+    await write(a, "step-3", "3")
+    await trio.sleep(30)
+    assert tree(b) == ["models/latest", "models/step-1", "models/step-2", "models/step-3"]
+
+
+@on(a={"share": [STEPS, LATEST]}, b={"deliver": [MODELS]})
+async def test_pointer_waits_for_a_target_that_was_saved_again_while_it_settled(start: Start, a, b) -> None:
+    await write(a, "step-1", "1")
+    await until_quiet()
+    await write(a, "step-2", "2")
+    await write(a, "latest", "step-2")
+    for again in range(5):
+        await write(a, "step-2", f"again {again}")
+        assert "models/latest" not in tree(b) or "models/step-2" in tree(b)
+    await until_quiet()
+    assert tree(b) == ["models/latest", "models/step-1", "models/step-2"]
+
+
 @on(**dict.fromkeys("ab", TRAINER | {"share": [MODELS | {"mirror": True}]}))
 async def test_own_published_file_in_a_mirror_gives_way_to_the_next_trainers(start: Start, a, b) -> None:
     for turn, (writer, reader) in enumerate([(a, b), (b, a), (a, b)]):

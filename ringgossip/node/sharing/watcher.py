@@ -40,6 +40,7 @@ from ringgossip.protocol.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.protocol.sharing.folders import Completion, is_misjudged
 from ringgossip.protocol.sharing.saves import Batch, Saves
 from ringgossip.protocol.sharing.settling import Settling
+from ringgossip.protocol.sharing.targets import note_targets
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 POLL_INTERVAL = 0.5
@@ -168,6 +169,8 @@ class SharedFolder:
                 settling.unfinished = self._unfinished(found) | self._split_misjudged()
                 backlog.add(self._batches(settling.finished(found, now, is_extra=is_extra), now))
                 settling.scanned_at = started
+                if self.share.after:
+                    note_targets(settling, self.attempts.entries)
                 if self._names is not None:
                     self._names.scanned(settling, nursery)
                 skipped.update(settling.skipped(MAX_SKIPPED) | self._truncated() | self._lone_wals())

@@ -282,7 +282,7 @@ class Mirror:
             )
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
-        pointers = self._pointers_by_target()
+        pointers = self._pointers_by_target(settling)
         ours = (record for record in deleted if record.origin == self._core.name)
         renamed = [record for record in ours if self._is_renamed(settling, record)]
         ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
@@ -427,10 +427,14 @@ class Mirror:
             return False
         return verdict.standing is not Standing.REPLACED or self._is_outside_a_save(settling, record, verdict)
 
-    def _pointers_by_target(self) -> dict[str, set[ArtifactKey]]:
+    def _pointers_by_target(self, settling: Settling) -> dict[str, set[ArtifactKey]]:
         pointers: dict[str, set[ArtifactKey]] = {}
         for key, target in self._query.pointers().items():
             if target.kind == self._share.kind:
+                pointers.setdefault(target.name, set()).add(key)
+        for share, targets in settling.sighted.items():
+            for name, target in targets.items():
+                key = ArtifactKey(share.kind, self._core.name, name)
                 pointers.setdefault(target.name, set()).add(key)
         return pointers
 

@@ -39,6 +39,15 @@ _REHASH_RATE = 2e6  # bytes per second, on average, for a log that comes to rest
 _DRAIN_REHASH_BYTES = 256 << 20  # A drain has no time to hash a larger log again.
 
 
+class Sighting(NamedTuple):
+    """The newest match of `after:` when a state of a pointer was first seen."""
+
+    pointer: Signature
+    path: str = ""  # empty: there was none
+    modified: int = 0
+    content: Target | None = None  # once it is published
+
+
 @dataclass(slots=True)
 class Seen:
     """The state of one file in a shared folder."""
@@ -62,6 +71,7 @@ class Seen:
     last_found: float = 0.0  # the time of the last scan that found it
     content: Target | None = None  # what it held when `done` was set, unless it was refused
     target: Target | None = None  # what it points to, with `after:`
+    sighting: Sighting | None = None
     changed_at: float = field(init=False)  # when its oldest unpublished change was first seen
     failure: str = ""  # why the last attempt to publish it failed
     first_found: float = field(init=False)
@@ -132,6 +142,8 @@ class Settling:
         self.logs: Collection[str] = ()  # of a mirror
         self.pacers: dict[str, SnapshotPacer] = {}  # of live databases
         self.renames = Renames()
+        # For each entry with `after:`, its unpublished pointers that name a version of this kind.
+        self.sighted: dict[ShareFolder, dict[str, Target]] = {}
         self.scanned_at = -math.inf  # when the last completed scan began
         self.flushed_at = -math.inf  # when a drain last asked for every file
         self.share = share

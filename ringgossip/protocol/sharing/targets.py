@@ -1,7 +1,8 @@
 """`after:`: find the published file that a pointer file, such as `latest.txt`, refers to.
 
 The target is the newest match that is as old as the pointer. Another `share:` entry of the same folder
-publishes it, and the pointer waits for that.
+publishes it, and the pointer waits for that. The program may delete the target, or save it again, while the
+pointer settles. So it is noted at once: an older checkpoint must not take its place.
 """
 
 from collections.abc import Iterable
@@ -10,7 +11,27 @@ from fnmatch import fnmatchcase
 from ringgossip._base.signature import Signature
 from ringgossip.content.pointers import Target, newest_until
 from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.settling import Settling
+from ringgossip.protocol.sharing.settling import Settling, Sighting
+
+
+def note_targets(settling: Settling, entries: Iterable[Settling]) -> None:
+    """Note the newest match for each pointer that awaits publication. Call this after each scan."""
+    others = _others(settling, entries)
+    for entry in others:
+        entry.sighted[settling.share] = {}
+    for name, _ in settling.changes():
+        seen = settling.seen[name]
+        if seen.sighting is None or seen.sighting.pointer != seen.signature:
+            if any(entry.scanned_at < seen.since for entry in others):
+                continue
+            times = _times(settling.share.after, others)
+            newest = newest_until(times, seen.signature.mtime) or ""
+            seen.sighting = Sighting(seen.signature, newest, times.get(newest, 0))
+        for entry in others:
+            if (match := entry.seen.get(seen.sighting.path)) and match.content:
+                seen.sighting = seen.sighting._replace(content=match.content)
+            if seen.sighting.content and seen.sighting.content.kind == entry.share.kind:
+                entry.sighted[settling.share][name] = seen.sighting.content
 
 
 def find_target(
@@ -26,9 +47,11 @@ def find_target(
     seen = settling.seen[name]
     # After a restart, the target of an unchanged pointer may have been deleted or modified.
     seen.target = None if records is None else records.target_then(share.name_of(name), signature.mtime)
-    others = [entry for entry in entries if entry.share.folder == share.folder and entry is not settling]
+    others = _others(settling, entries)
     if seen.target is None and all(entry.scanned_at >= seen.since for entry in others):
-        seen.target, refusal = _search(share.after, signature.mtime, others)
+        noted = seen.sighting
+        sighting = noted if noted and noted.pointer == signature else Sighting(signature)
+        seen.target, refusal = _search(share.after, sighting, others)
         if refusal:
             settling.refused[name] = refusal
             seen.done_at = now  # A drain does not wait for it.
@@ -37,19 +60,36 @@ def find_target(
     return seen.target is not None
 
 
-def _search(after: str, written_ns: int, entries: list[Settling]) -> tuple[Target | None, str]:
-    """Return a pointer's target, or why it has none. Return neither while the target awaits publication."""
+def _others(settling: Settling, entries: Iterable[Settling]) -> list[Settling]:
+    return [
+        entry for entry in entries if entry.share.folder == settling.share.folder and entry is not settling
+    ]
+
+
+def _times(after: str, entries: list[Settling]) -> dict[str, int]:
+    """Return when each match was modified."""
     pattern = after.removesuffix("/")
-    matches = {
-        path: entry
+    return {
+        path: entry.modified(path)
         for entry in entries
         for path in entry.seen
         if fnmatchcase(path.removesuffix("/"), pattern)
     }
-    newest = newest_until({path: entry.modified(path) for path, entry in matches.items()}, written_ns)
+
+
+def _search(after: str, sighting: Sighting, entries: list[Settling]) -> tuple[Target | None, str]:
+    """Return a pointer's target, or why it has none. Return neither while the target awaits publication."""
+    times = _times(after, entries)
+    newest = newest_until(times, sighting.pointer.mtime)
     if newest is None:
         return None, f"no match of `after: {after}` is as old as it"
-    seen = matches[newest].seen[newest]
+    if sighting.path in times or sighting.content:
+        # A checkpoint that was renamed into place after its pointer still wins.
+        rivals = {newest: times[newest], sighting.path: sighting.modified}
+        newest = newest_until(rivals, sighting.pointer.mtime) or newest
+    if newest not in times:
+        return sighting.content, ""
+    seen = next(entry.seen[newest] for entry in reversed(entries) if newest in entry.seen)
     if seen.done != seen.signature:
         return None, ""
     if seen.content is None:
