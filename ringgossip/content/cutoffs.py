@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from ringgossip.content.order import is_mirrored
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.content.sidecars import subject_of
 
 
@@ -69,7 +69,9 @@ class Cutoffs:
 
     def ends(self, record: Record) -> bool:
         """Return whether a cutoff ends this record."""
-        return not record.withdrawn and (self._ends_by_name(record) or self._ends_by_count(record))
+        return not record.withdrawn and (
+            self._ends_by_name(record) or self.ends_by_count(record, record.life)
+        )
 
     def _ends_by_name(self, record: Record) -> bool:
         carriers = self._by_name.get((record.series, subject_of(record.name))) if self._by_name else None
@@ -82,10 +84,10 @@ class Cutoffs:
         later = (carrier for carrier in others if life.published_at < carrier.life.cutoff)
         return any(self._may_end(carrier, carrier.name) for carrier in later)
 
-    def _ends_by_count(self, record: Record) -> bool:
+    def ends_by_count(self, record: Record, life: Life) -> bool:
+        """Return whether the cutoff of a `newest` rule ends a version, if it has the terms `life`."""
         if (record.kind, record.series) not in self._by_series:
             return False
-        life = record.life
         for position, names, carrier in self._of(record.kind, record.series):
             if position <= life.position or life.pinned or not life.newest:
                 break

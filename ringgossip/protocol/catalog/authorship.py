@@ -162,6 +162,22 @@ class Authorship:
             out += self.amend(REPUBLICATION, bundle, bundle_life(bundle.life, life), now)
         return out
 
+    def pin(self, ticket: int, record: Record, pinned: bool, now: float) -> Out:
+        """Sign that our newest version is pinned, or no longer is.
+
+        A version that only its pin has kept expires at once, so the bucket never stores the amendment. A
+        cluster that starts from the bucket would find it pinned for good. So we also sign its end.
+        """
+        life = record.life._replace(pinned=pinned)
+        is_by_count = self._catalog.cutoffs.ends_by_count(record, life)
+        is_due = is_by_count or 0 < life.expires_at <= self._catalog.expired_until
+        ends = is_due and not (self._catalog.unlisted(record) or self.is_busy(record.key))
+        out = self.amend(ticket, record, life, now)
+        if ends:
+            end = Life(expired=True, series=record.series if is_by_count else 0)
+            out += self.withdraw(REPUBLICATION, record.key, now, end)
+        return out
+
     def mark_renamed(self, record: Record, now: float) -> Out:
         """Sign that a version's file has another name now, unless the name has a later version."""
         if self._catalog.get(record.key) != record or self.is_busy(record.key) or not self.ready:

@@ -356,7 +356,7 @@ def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) ->
     m.expiry.check(record, now)
     m.retention.rules_changed(now)
     if key.origin == m.name:
-        out += m.authorship.amend(ticket, record, record.life._replace(pinned=pinned), now)
+        out += m.authorship.pin(ticket, record, pinned, now)
     else:
         out.append(Published(ticket, record, unchanged=True))
     return out
