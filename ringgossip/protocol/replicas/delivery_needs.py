@@ -95,8 +95,10 @@ class DeliveryNeeds:
         needs: tuple[Target, ...] = ()
         record = self._choice.awaited(slot, has, now)
         if record is not None:
-            # The versions of a marker differ only in their target.
-            is_new_pointer = has is not None and target_of(record) is not None and is_older(has, record)
+            # The versions of a marker differ only in their target, and one from `publish` has none.
+            is_new_pointer = (
+                has is not None and bool(has.target or target_of(record)) and is_older(has, record)
+            )
             is_lacking = is_new_pointer or not folder.has(slot, record.root.hex())
             is_due = is_lacking and self._is_due(record, has, links, folder.since(slot))
             needs = tuple(self._needs(record, is_lacking, is_due, is_there))
