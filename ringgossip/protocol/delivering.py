@@ -174,11 +174,13 @@ class Planner:
         self._wake()
 
     def all_keys(self) -> list[ArtifactKey]:
-        """Return what may need a check. An ended record may be archived before its delivery is removed."""
+        """Return what may need a check. An ended record may be archived before its delivery is removed.
+
+        Ended names come last: a program that looks meanwhile would find neither them nor their successors.
+        """
         entries = (entry for entry in list(self.entries.values()) if entry.contents or entry.signature)
-        return [entry.key for entry in self.query.records()] + [
-            entry.key for entry in entries if not entry.subject
-        ]
+        records = sorted(self.query.records(), key=lambda record: record.withdrawn)
+        return [record.key for record in records] + [entry.key for entry in entries if not entry.subject]
 
     def check_authors(self, now: float) -> None:
         """Mark the contested slots of which an author has left or returned, and saves that may go on."""
