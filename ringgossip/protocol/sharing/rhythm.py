@@ -3,12 +3,13 @@
 Such a folder is never quiet, so nothing would ever be learned. But if the same files are overwritten again
 and again, or deleted for new ones, the longest pauses are those between the saves. New names alone show
 nothing: thirty shards, written three seconds apart, look like thirty saves. Only a folder that is one
-artifact is known to be a save of its own.
+artifact is known to be a save of its own. The time that it takes to write a file is no pause.
 """
 
+import math
 from collections import deque
 from collections.abc import Container
-from itertools import pairwise
+from itertools import islice
 from typing import Final
 
 from ringgossip.protocol.sharing.usual import Shape, total
@@ -23,12 +24,18 @@ class Rhythm:
     """The changes of one save that has yet to leave."""
 
     def __init__(self) -> None:
-        self._changes: deque[tuple[float, Files]] = deque(maxlen=_REMEMBERED)
+        self._changes: deque[tuple[float, Files]] = deque(maxlen=_REMEMBERED)  # each with the pause before it
+        self._active_at = -math.inf
+
+    def closed(self, now: float) -> None:
+        """Note that a scan has found a file closed that was open in the last one."""
+        self._active_at = now
 
     def note(self, written: Files, now: float) -> None:
         """Note the files that a scan has found changed."""
         if written:
-            self._changes.append((now, written))
+            self._changes.append((now - self._active_at, written))
+            self._active_at = now
 
     def forget(self, names: set[str]) -> None:
         """Start over if the last change was to one of these."""
@@ -37,14 +44,12 @@ class Rhythm:
 
     def split(self, present: Container[str]) -> tuple[Shape, Files] | None:
         """Return the shape that has repeated itself, and the files since; None if there is none."""
-        longest = max((later - earlier for (earlier, _), (later, _) in pairwise(self._changes)), default=0.0)
+        longest = max((pause for pause, _ in islice(self._changes, 1, None)), default=0.0)
         saves: list[Files] = []
-        last_at = None
-        for at, written in self._changes:
-            if last_at is None or at - last_at >= _BETWEEN_SAVES * longest:
+        for pause, written in self._changes:
+            if not saves or pause >= _BETWEEN_SAVES * longest > 0:
                 saves.append({})
             saves[-1] |= written
-            last_at = at
         if len(saves) < 3:
             return None
         first, second, current = saves[-3:]

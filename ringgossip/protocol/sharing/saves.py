@@ -156,6 +156,8 @@ class Saves:
         written = [name for name in written if not self._habits[name].is_restless]
         deleted = [name for name in gone if not self._habits.pop(name).is_restless]
         self._forget(gone, now)
+        if any(name in self._was_open and name not in self._marks.being_written for name in written):
+            self.current.rhythm.closed(now)
         if written or deleted:
             self._add(written, now)
         self._was_open = self._marks.being_written
@@ -433,7 +435,19 @@ class Saves:
 
         finished = list(filter(is_finished, due))
         awaited = self._usual.beside(shape_of(self._paths(set(due).difference(finished))))
+        awaited |= self._beside_unbegun(due, now)
         return [name for name in finished if awaited.keys().isdisjoint(shape_of(self._paths([name])))]
+
+    def _beside_unbegun(self, due: list[str], now: float) -> Shape:
+        """Return the usual files of a save that is between two of them. A large one takes over a minute.
+
+        A program that has changed its layout repeats its files, or adds none for a minute.
+        """
+        unsent = shape_of(self._paths(due))
+        usual = self._usual.beside(self._usual.beside(unsent) - unsent)
+        written = [name for name in due if not usual.keys().isdisjoint(shape_of(self._paths([name])))]
+        begun_at = max((self._settling.seen[name].changed_at for name in written), default=-math.inf)
+        return usual if now < begun_at + LONGEST_WAIT and shape_of(self._paths(written)) <= usual else Shape()
 
     def _restless(self, names: list[str], now: float) -> Iterable[Batch]:
         """They leave together, in a moment in which none is being written, and once in a settle time."""
