@@ -309,14 +309,13 @@ class Publisher:
         is_lone_index = first.inside is not None and len(batch) == 1 and first.name.endswith(INDEXES)
         if first.earlier is None and not is_lone_index:
             return {}
-        core = self._engine.core
-        may_be_older = set()
-        for what, file in zip(batch, files):
-            known = core.query.latest(file.kind, file.name) if what.preexisting else None
-            if known is not None and (known.origin != core.name or known.life.modified_ns > file.modified_ns):
-                may_be_older.add(file.name)
+        statements = SaveStatements(self._engine.core, first.kind)
+        from_before = (file for what, file in zip(batch, files) if what.preexisting)
+        may_be_older = {
+            file.name for file in from_before if statements.may_be_older(file.name, file.modified_ns)
+        }
         saved = [SavedFile(file.name, file.root, file.size) for file in files]
-        return SaveStatements(core, first.kind).of(saved, first.earlier or (), may_be_older)
+        return statements.of(saved, first.earlier or (), may_be_older)
 
     def _sign(
         self, one: Prepared, what: Publication, stated: Statement, at: float | None, ticket: int, now: float

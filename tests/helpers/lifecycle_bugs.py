@@ -26,6 +26,7 @@ from ringgossip.protocol.replicas.guard import Guard, Obstacle, Unmet
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.stragglers import Stragglers
+from ringgossip.protocol.sharing import statements
 from ringgossip.simulation.explore.search import drawn, fault_of
 from ringgossip.simulation.sweep import run_seed
 from ringgossip.simulation.users import delivery_folder
@@ -214,6 +215,9 @@ BUGS = {
                 if not slot.origin or one == self.records(slot._replace(origin=""))[0]
             ]
         ),
+    ),
+    "save_is_published_without_partners": Bug(
+        8, "saves_whole: a save is torn", statements, "pack_save", returns({})
     ),
     "rewritten_log_is_appended_to": Bug(
         180,

@@ -2,7 +2,7 @@
 
 import pytest
 from lifecycle_bugs import BUGS
-from lifecycle_stories import play
+from lifecycle_stories import play, short
 
 from ringgossip.protocol.peer import dispatch
 from ringgossip.protocol.replicas.drain import Drain
@@ -356,3 +356,63 @@ def test_save_during_a_drain_stands_in_for_the_model_that_it_replaces() -> None:
           - drain: {peers: c, seconds: 15, at: 67}
     """)
     assert ending.held("a") == ["a/best.pth@2", "a/best.pth@4"]  # the offloaded version, and the newest
+
+
+BUCKET = "bucket: {url: 'file:///bucket', interval_seconds: 5}"
+
+
+@pytest.mark.parametrize("terms", ["newest: 1, authors: all", "seconds: 15"])
+def test_checkpoint_that_ends_with_its_pin_stays_ended_after_a_restore(terms: str) -> None:
+    rules = f"retention: [{{kind: models, match: step-*, {terms}}}]"
+    ending = play(f"""
+        peers: [{{name: a, {rules}}}, {{name: b, {rules}}}, {{name: c, want: all, {BUCKET}}}]
+        safety: 90
+        workload:
+          - publish: {{by: b, name: step-1, size: 4 KiB}}
+          - pin: {{by: b, name: step-1, at: 8}}
+          - publish: {{by: a, name: step-2, size: 4 KiB, at: 12}}
+          - publish: {{by: a, name: step-3, size: 4 KiB, at: 14}}
+          - publish: {{by: b, name: step-4, size: 4 KiB, at: 16}}
+          - publish: {{by: a, name: step-5, size: 4 KiB, at: 20}}
+          - unpin: {{by: b, name: step-1, at: 30}}
+          - terminate: {{peers: [a, b], at: 60}}
+          - replace: {{peers: c, at: 60}}
+    """)
+    assert ending.listed("c")
+    assert not [version for version in ending.listed("c") if "step-1" in version]
+
+
+def test_pointer_that_is_published_without_a_target_is_delivered_despite_keep() -> None:
+    story = """
+        peers:
+          - {name: a, share: [{kind: models, match: latest, after: step-*}, {kind: models}]}
+          - {name: b, share: [{kind: models}]}
+          - {name: c}
+          - {name: d, deliver: [{kind: models, by_node: true}], keep: [{kind: models, bytes: 1 KiB}]}
+        safety: 64
+        workload:
+          - save: {by: a, name: step-4, size: 4 KiB, at: 31.53}
+          - save: {by: a, name: latest, size: 100, at: 33.53}
+          - save: {by: b, name: step-5, size: 4 KiB, at: 35.53}
+          - offload: {by: a, name: latest, at: 38.53}
+    """
+    assert "a/latest@2" in map(short, play(story, seed=12903).chores("d").delivered.values())
+
+
+def test_bucket_need_not_store_what_only_a_node_with_a_wrong_clock_still_lists() -> None:
+    story = f"""
+        peers:
+          - {{name: a, want: [models], {BUCKET}}}
+          - {{name: c}}
+          - {{name: d, {BUCKET}}}
+          - {{name: e, retention: [{{kind: models, seconds: 15}}], share: [{{kind: models}}]}}
+        copies: 1
+        safety: 90
+        workload:
+          - save: {{by: e, name: step-4, size: 4 KiB, at: 44.09}}
+          - save: {{by: e, name: step-5, size: 4 KiB, at: 48.09}}
+        faults: [{{wall_clock: {{at: 28, peer: d, by: 28800}}}}, {{bucket_outage: {{at: 42, seconds: 30}}}}]
+    """
+    ending = play(story, seed=20096)
+    assert ending.listed("d") and not ending.listed("a")
+    assert ending.chores("d").shown().explains_expiry

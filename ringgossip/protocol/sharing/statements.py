@@ -59,6 +59,11 @@ class SaveStatements:
             )
         return statements
 
+    def may_be_older(self, name: str, modified_ns: int) -> bool:
+        """Return whether a file from before the start may turn out to be a leftover."""
+        known = self._core.query.latest(self._kind, name)
+        return known is not None and (known.origin != self._core.name or known.life.modified_ns > modified_ns)
+
     def _gets_a_version(self, file: SavedFile) -> bool:
         """Readers would wait in vain for any other file."""
         known = self._core.query.record(ArtifactKey(self._kind, self._core.name, file.name))

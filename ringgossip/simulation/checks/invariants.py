@@ -439,6 +439,8 @@ def _stored(nodes: list[Node]) -> list[str]:
         for record in () if settings is None else query.listed():
             if settings is None or record.kind not in (settings.kinds or usual):
                 continue
+            if record.expires_at and any(other.unlisted(record) for other in queries.values()):
+                continue  # Only a node with a wrong clock still lists it, and its `status` says so.
             version, text = (record.key, record.sequence), f"{record.key.text} {record.sequence}"
             if not (node.disk.holds(*version) or query.wanting_of(node.certificate.peer_id, record, True)):
                 continue

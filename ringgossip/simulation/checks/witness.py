@@ -1,5 +1,7 @@
 """Show the oracle what happens in a world: every disk, every signed record, every deletion."""
 
+from collections.abc import Iterator
+
 from ringgossip.config.settings import Quota
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactCompleted
@@ -23,7 +25,8 @@ from ringgossip.simulation.node import Node
 from ringgossip.simulation.oracle.folders import Folder
 from ringgossip.simulation.oracle.ledger import Cause, Machine
 from ringgossip.simulation.oracle.outcome import Outcome
-from ringgossip.simulation.oracle.safety import BUCKET, Oracle
+from ringgossip.simulation.oracle.safety import BUCKET, Oracle, Violation
+from ringgossip.simulation.oracle.saves import ReaderView, SaveHistory
 from ringgossip.simulation.oracle.slow_nodes import Downloads
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import USER_FOLDER, World
@@ -38,6 +41,7 @@ class Witness:
         self._world = world
         self.oracle = Oracle(world.games)
         self.outcome = Outcome(self.oracle)
+        self.histories: list[SaveHistory] = []
         # By ticket: why a record was requested, the `versions` given, and the records that its node knew.
         self._asked: dict[int, tuple[Cause, int | None, list[Record]]] = {}
         self._rollbacks: dict[ArtifactKey, list[Record]] = {}  # what the node knew at its last rollback
@@ -95,6 +99,9 @@ class Witness:
     def _starts(self, node: Node) -> None:
         self._downloads[node.index] = Downloads(self.oracle, node.name)
         self.oracle.started(node.name)
+        for history in self.histories:
+            if history.author == node.name:
+                history.peer_started()
 
     def _machine(self, node: Node) -> Machine:
         spec, disk = self._world.specs[node.index], node.disk
@@ -122,6 +129,40 @@ class Witness:
             machine.is_short_of_room = node.core.query.disk() is not None or spec.rules.quota != Quota()
         return machine
 
+    # --- saves ------------------------------------------------------------------------------------
+
+    def _views(self, node: Node) -> list[ReaderView]:
+        """Return what a machine shows of each program of others. `keep:` may leave out any file."""
+        if not self.histories:
+            return []
+        oracle, folder = self.updated_oracle(), self.folder(node)
+        here = oracle.machines[node.name]
+        folder.was_limited |= "models" in here.keeps or self._world.specs[node.index].reads is not None
+        judged = [history for history in self.histories if history.is_judged and history.author != node.name]
+        for history in judged:
+            history.note_pause(self._world.now)
+        is_reader = "models" in here.reads and not folder.was_limited
+        return [ReaderView(oracle, folder, history) for history in judged] if is_reader else []
+
+    def swapped_in(self, node: Node, record: Record, *, is_reported: bool) -> None:
+        """Judge a delivery once its batch is in place. `is_reported`: `status` warns of its path."""
+        for view in self._views(node):
+            if view.is_of_program(record):
+                view.require_whole(record, is_reported=is_reported)
+
+    def undelivered(self, node: Node, record: Record) -> None:
+        """Judge the removal of a delivery."""
+        self.folder(node).removed(record)
+        for view in self._views(node):
+            if view.is_of_program(record):
+                view.require_replaced(record)
+
+    def missing_saves(self) -> Iterator[Violation]:
+        """Yield what the running readers lack, if the cluster has come to rest."""
+        for node in self._world.nodes:
+            for view in self._views(node) if node.running else ():
+                yield from view.violations()
+
     # --- records ----------------------------------------------------------------------------------
 
     def asks(self, node: Node, ticket: int, cause: Cause, versions: int | None = None) -> None:
@@ -145,6 +186,8 @@ class Witness:
         if cause is Cause.PEER and is_rollback and record.life.published_at not in times:
             cause, known = Cause.USER, self._rollbacks.get(record.key, [])
         oracle.signed(record, cause, versions)
+        for history in self.histories if cause is not Cause.PEER else ():
+            history.note_sent(record.root, self._world.now, is_draining=oracle.is_draining(node.name))
         # Offloading an unchanged file only marks it, and must not displace another author's later version.
         is_unchanged = any((earlier.key, earlier.root) == (record.key, record.root) for earlier in known)
         is_only_marked = record.life.offloaded and is_unchanged

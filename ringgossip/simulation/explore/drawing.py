@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, TypeVar
 
+from ringgossip.simulation.explore.programs import ProgramDrawing
 from ringgossip.simulation.kernel import derive
 
 _T = TypeVar("_T")
@@ -39,6 +40,7 @@ class _Drawing:
         self._is_failover = seed % 7 == 6
         self._is_forking = seed % 13 == 7
         self._is_mirror = seed % 11 == 1
+        self._saving = Random(derive(seed, "saves")) if self._is_mirror or seed % 9 == 8 else None
         self._is_fleet = seed % 17 in (3, 8, 12) and not self._is_pipeline
         self._is_returning = seed % 4 == 1 and not self._is_failover
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
@@ -179,6 +181,14 @@ class _Drawing:
             for keys in (keys for task in self._workload for keys in task.values()):
                 if (keys.get("kind"), keys.get("size")) == ("models", "4 KiB"):
                     keys["size"] = "6 MiB"
+
+    def _add_program(self, random: Random) -> None:
+        """Let a program save checkpoints of several files during the finished story."""
+        successors = {keys.get("successor") for task in self._workload for keys in task.values()}
+        drawing = ProgramDrawing(random, [peer for peer in self._peers if peer["name"] not in successors])
+        tasks, ends_at = drawing.tasks(_START, self._now, self._size())
+        self._workload += tasks
+        self._now = max(self._now, ends_at)
 
     # --- files ------------------------------------------------------------------------------------
 
@@ -445,6 +455,8 @@ class _Drawing:
             self._cold_start()
         if self._is_returning:
             self._give_back()
+        if self._saving is not None:
+            self._add_program(self._saving)
         if self._limiting is not None:
             self._limit_receivers(self._limiting)
         if self._zoning is not None:

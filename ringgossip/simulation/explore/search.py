@@ -15,7 +15,7 @@ from ringgossip.simulation.stories.story import Hooks, Story
 from ringgossip.simulation.sweep import Outcome, run_seed
 
 _STEPS = ("workload", "faults")
-_NEEDED = ("at", "by", "peer", "peers", "kind", "name", "origin", "size", "games", "every", "until")
+_NEEDED = ("at", "by", "peer", "peers", "kind", "name", "origin", "size", "games", "every", "until", "files")
 
 
 def drawn(seed: int) -> Story:

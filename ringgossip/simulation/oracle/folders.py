@@ -1,7 +1,7 @@
 """What programs find in a machine's `deliver:` folder: inboxes, pointers, flat paths and logs."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.pointers import Target, target_of
@@ -27,12 +27,17 @@ class Folder:
     def __init__(self, oracle: Oracle, name: str, rules: Sequence[DeliverRule]) -> None:
         self._oracle = oracle
         self._ledger = oracle.ledger
-        self._name = name
+        self.machine = name
         self._rules = rules
         self.began_at = math.inf  # Unix seconds; `keep:` may withhold names from before
+        self.was_limited = False  # by `keep:` or rights, at any time
         self.last: dict[Path, Record] = {}  # what each path holds or, in an inbox, held last
         self._taken: dict[Path, list[Record]] = {}  # what programs took from an inbox
         self._present: dict[Path, Record] = {}
+
+    def present(self) -> Iterable[Record]:
+        """Return the versions that are in the folder."""
+        return self._present.values()
 
     def rule(self, kind: str, name: str) -> DeliverRule | None:
         """Return the rule that delivers a name."""
@@ -43,7 +48,7 @@ class Folder:
         return key.kind, key.origin if rule is not None and rule.is_by_node else "", key.name
 
     def _violation(self, fault: str, record: Record) -> Violation:
-        return Violation(_GUARANTEE, fault, f"{label(record)} on {self._name}")
+        return Violation(_GUARANTEE, fault, f"{label(record)} on {self.machine}")
 
     def _lacks_target(self, pointer: Record, *, forgets: bool = False) -> bool:
         """With `forgets`, a target that was taken from an inbox counts only until it may have ended."""
@@ -115,7 +120,7 @@ class Folder:
         """Return whether an inbox, a pointer or `keep:` is a reason not to deliver a version."""
         path = self._path(record.key)
         present, rule = self._present.get(path), self.rule(record.kind, record.name)
-        is_limited = record.kind in self._oracle.machines[self._name].keeps
+        is_limited = record.kind in self._oracle.machines[self.machine].keeps
         is_history = path not in self.last and record.life.published_at / 1e3 <= self.began_at
         return (
             any(_is_same(one, record) for one in self._taken.get(path, ()))
@@ -127,7 +132,7 @@ class Folder:
     def violations(self) -> Iterator[Violation]:
         """Yield what is missing at the paths that belong to one author."""
         oracle, ledger = self._oracle, self._ledger
-        here = oracle.machines[self._name]
+        here = oracle.machines[self.machine]
         for key, record in here.known.items():
             rule, path = self.rule(key.kind, key.name), self._path(key)
             if rule is None or not (rule.is_by_node or KINDS[key.kind].live) or key.origin == here.name:

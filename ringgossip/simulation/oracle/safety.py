@@ -48,6 +48,7 @@ class Oracle:
         self.hashed: set[tuple[str, bytes]] = set()  # (machine, content) of each verification
         self.offloaded: set[Version] = set()
         self._has_drained: set[str] = set()
+        self._given_up: set[Record] = set()  # deleted from a mirror, which has released its copy
         self.returned: set[Record] = set()  # offloaded, and downloaded again by the author
         self._pinning: dict[tuple[str, ArtifactKey], tuple[int, bool]] = {}  # (ticket, whether it must work)
         self.collecting: dict[str, list[bool]] = {}  # machine -> `force` of each `gc` that runs there
@@ -134,6 +135,15 @@ class Oracle:
         if record.kind == "models" and not (is_rotated and (is_replaced or not was_safe)):
             raise Violation("nothing_lost", "a mirror ended a name without a successor", label(record))
 
+    def releases(self, record: Record) -> None:
+        """Judge a mirror's decision to give up its copy of a deleted file, which may be the only one."""
+        versions = self.ledger.versions
+        later = versions[versions.index(self.ledger.version_of[record]) + 1 :]
+        has_successor = any(version.key.origin == record.origin for version in later)
+        if self.machines[record.origin].files.get(record.name) == record.root or not has_successor:
+            raise Violation("nothing_lost", "a mirror gave up its last checkpoint", label(record))
+        self._given_up.add(record)
+
     def shown_as_expired(self, record: Record) -> None:
         """Judge an artifact that is listed as expired; `record` is its newest one."""
         versions = (
@@ -149,7 +159,7 @@ class Oracle:
         ledger, here = self.ledger, self.machines[name]
         here.held = [one for one in here.held if one != record]
         what, gcs = f"{name} removed {label(record)}", self.collecting.get(name, ())
-        if record.origin == name and record.root in here.files.values():
+        if record.origin == name and (record.root in here.files.values() or record in self._given_up):
             return
         if ledger.covers([one for one in here.held if one.key == record.key], record):
             self._superseded(here, record, what)
@@ -243,6 +253,10 @@ class Oracle:
         running = [one.name for one in self.machines.values() if one.running]
         self._drains.setdefault(name, (self.ledger.now, self.machines[name].held, [*running, BUCKET]))
 
+    def is_draining(self, name: str) -> bool:
+        """Return whether a machine has begun a drain that is still open, or is leaving after one."""
+        return name in self._drains or name in self.leaving
+
     def drained(self, name: str, is_complete: bool, leaving: float) -> None:
         """Judge the answer to a drain, after which the node is leaving for `leaving` seconds."""
         ledger, here = self.ledger, self.machines[name]
@@ -257,7 +271,8 @@ class Oracle:
         ]
         self._released.setdefault(name, ledger.now)
         for record in (one for one in here.held if one in held or one.origin == name):
-            if not ledger.may_be_ended(record) and not self._survives(record, name, held, others):
+            is_needed = not (ledger.may_be_ended(record) or record in self._given_up)
+            if is_needed and not self._survives(record, name, held, others):
                 guarantee = "epochs_kept" if self._is_earlier_database(record) else "reports_true"
                 raise Violation(
                     guarantee, "a drain succeeded with the only copy", f"{name} has {label(record)}"

@@ -1,16 +1,17 @@
 """The tasks in which users work with files and lifecycle commands, or replace machines."""
 
 from collections.abc import Callable, Iterator
-from itertools import count
+from dataclasses import replace
+from itertools import chain, count
 from random import Random
 
 from ringgossip.content.record import FILE_EPOCH
 from ringgossip.kinds import KINDS
 from ringgossip.simulation.checks.witness import Witness
-from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.oracle.safety import Violation
 from ringgossip.simulation.specs import changed_content
 from ringgossip.simulation.stories import story as tasks
+from ringgossip.simulation.stories.programs import Programs
 from ringgossip.simulation.stories.story import Story
 from ringgossip.simulation.users.chores import Chores
 from ringgossip.simulation.users.files import File
@@ -29,6 +30,7 @@ class Users:
         self.witness = Witness(world) if story.has_lifecycle else None
         self.users = [User(world, node, self.witness) for node in world.nodes]
         self.chores = [Chores(world, node, user, self.witness) for node, user in zip(world.nodes, self.users)]
+        self.programs = Programs(story, world, self.users, self.witness)
         self._game_ids = count(1)
         if story.has_lifecycle:
             world.before_boot.append(lambda node: world.kernel.after(0.0, self.chores[node.index].start))
@@ -43,9 +45,8 @@ class Users:
         assert self.witness is not None
         self.witness.updated_oracle()
         running = (node for node in self._world.nodes if node.running)
-        return self.witness.outcome.violations(
-            {node.name: self.chores[node.index].shown() for node in running}
-        )
+        shown = {node.name: self.chores[node.index].shown() for node in running}
+        return chain(self.witness.outcome.violations(shown), self.witness.missing_saves())
 
     def schedule(
         self, task: tasks.OnFile | tasks.Gc | tasks.Drain | tasks.Replace, generator: Random
@@ -126,12 +127,10 @@ class Users:
             manifest = changed_content(before.manifest, label, size, 0.0, Random(0))
             metadata = {key: str(before.metadata[key]) for key in metadata}
         games = sorted(world.games.get(manifest.root, games))  # A copy has the games of its original.
-        file = File(manifest, self._file_time(index, task.age), frozenset(games), task.metadata | metadata)
+        file = File(manifest, files.time(task.age), frozenset(games), task.metadata | metadata)
+        if KINDS[task.kind].appends:  # A log keeps its inode while it grows.
+            file = replace(file, inode=int(metadata[FILE_EPOCH], 16))
         files.write((task.kind, name), file)
-
-    def _file_time(self, index: int, age: float) -> int:
-        clock = self._world.nodes[index].clock
-        return round(1000 * (EPOCH + self._world.now + clock.offset + clock.wall_offset - age)) * 10**6
 
     # --- machines ---------------------------------------------------------------------------------
 
@@ -150,7 +149,7 @@ class Users:
         self.chores[index].collected.clear()
         for leftover in task.leftovers:
             manifest = world.next_content(new, "models", leftover, 4096)
-            kept["models", leftover] = File(manifest, self._file_time(new, _MONTH))
+            kept["models", leftover] = File(manifest, self.users[new].files.time(_MONTH))
         for name, file in kept.items():
             self.users[new].files.write(name, file)
         for restore in backups:

@@ -63,6 +63,7 @@ from ringgossip.simulation.stories.blocks import (
 from ringgossip.simulation.stories.story import (
     TASKS,
     Burst,
+    Checkpoints,
     DataFile,
     Group,
     LatencyModel,
@@ -587,7 +588,7 @@ class _Reader:
         peers = sum(not spec.stranger for spec in story.specs)
         if peers == 1 and promises.sometimes:
             self._problem(("promises", "sometimes"), "cannot come true: there is one peer")
-        if not any(isinstance(task, Save) for task in story.tasks):
+        if not any(isinstance(task, Save | Checkpoints) for task in story.tasks):
             about_data = ("chunk_refused", "resumed_transfer", "copied_from_third", "ArtifactCompleted")
             for word in promises.sometimes:
                 if word in about_data:

@@ -470,6 +470,43 @@ class Publish(Save):
     expires: Annotated[Whole, Field(ge=1, le=MAX_LIFETIME)] | None = None
 
 
+class Checkpoints(Block):
+    """Programs save several models together, again and again. Each file is open and cut until it is finished.
+
+    `{n}` in a name is the number of the save, and `{word}` a random word. Other names are overwritten.
+    """
+
+    by: Who
+    files: Annotated[list[ArtifactName], Field(min_length=1, max_length=64)]
+    pointer: ArtifactName | None = None  # a small file that each save writes last, in one step
+    at: Time = 5.0
+    saves: Annotated[Whole, Field(ge=1, le=10_000)] = 3
+    every: Pause = 10.0  # from the end of a save to the start of the next
+    writing: Time = 1.0  # for each file
+    pause: Time = 0.0  # between two files
+    size: Size = 1_000_000
+    chunk_size: Size | None = None
+    keep: Annotated[Whole, Field(ge=1, le=10_000)] | None = None  # Older saves are deleted.
+    delete_first: Switch = False  # The program makes room before it saves.
+
+    @model_validator(mode="after")
+    def _is_consistent(self) -> "Checkpoints":
+        if len({*self.files, self.pointer}) <= len(self.files):
+            raise ValueError("a name occurs twice: give each file of a save its own")
+        if self.delete_first and self.keep is None:
+            raise ValueError("`delete_first` deletes nothing without `keep`: add it")
+        return self
+
+
+class Kill(Block):
+    """The programs of `checkpoints` are killed, and started again after `seconds`."""
+
+    by: Who
+    at: Time = 10.0
+    seconds: Pause | None = None
+    skip: Switch = False  # They leave the interrupted save as it is, and go on with the next.
+
+
 class Delete(OnFile):
     """Users delete a file."""
 
@@ -640,13 +677,15 @@ class Day(Block):
 
 
 Task = (
-    OnFile | Gc | Drain | Replace | Train | Terminate | Retire | Enroll | Sync | Signal | Fill | Change | Day
-)
+    OnFile | Checkpoints | Kill | Gc | Drain | Replace | Train | Terminate | Retire | Enroll | Sync | Signal
+    | Fill | Change | Day
+)  # fmt: skip
 TASKS: dict[str, type[Block]] = {
     "publish": Publish, "train": Train, "terminate": Terminate, "withdraw": Withdraw, "retire": Retire,
     "enroll": Enroll, "fill": Fill, "change": Change, "day": Day, "sync": Sync, "signal": Signal,
     "save": Save, "delete": Delete, "rename": Rename, "offload": Offload, "pin": Pin, "unpin": Unpin,
     "wait": Wait, "rollback": Rollback, "gc": Gc, "drain": Drain, "replace": Replace, "take": Take,
+    "checkpoints": Checkpoints, "kill": Kill,
 }  # fmt: skip
 
 
@@ -782,7 +821,7 @@ class Story:
             "guarantees" in self.promises.eventually
             or any(spec.share or spec.deliver or spec.rules.collects for spec in specs)
             or any(
-                isinstance(task, Delete | Rename | Offload | OnArtifact | Gc | Drain | Replace)
+                isinstance(task, Delete | Rename | Offload | OnArtifact | Gc | Drain | Replace | Checkpoints)
                 for task in self.tasks
             )
             or any(isinstance(task, Save) and task.games for task in self.tasks)
@@ -862,7 +901,7 @@ class Story:
         story.plan()
         try:
             for task in story.tasks:
-                story.peers_of(task.by if isinstance(task, OnFile) else task.peers)
+                story.peers_of(task.by if isinstance(task, OnFile | Checkpoints | Kill) else task.peers)
             if not story.seeds:
                 raise ValueError("no seed node is left")
             story.weather_there()

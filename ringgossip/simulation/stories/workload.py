@@ -152,6 +152,10 @@ def schedule(story: Story, world: World, requests: Requests, users: Users) -> No
         match task:
             case tasks.OnFile() | tasks.Gc() | tasks.Drain() | tasks.Replace():
                 users.schedule(task, generator)
+            case tasks.Checkpoints():
+                users.programs.schedule(task, generator)
+            case tasks.Kill():
+                users.programs.schedule_kill(task)
             case tasks.Train():
                 for index in story.peers_of(task.peers):
                     world.kernel.after(task.at, world.train, index, True)

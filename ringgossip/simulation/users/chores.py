@@ -50,7 +50,7 @@ class Chores:
         self._core = core
         self._missing.clear()
         share, user = self._world.specs[node.index].share, self._user
-        self._folder = SharedFolder(share, user.files, core, user.published, node.clock) if share else None
+        self._folder = SharedFolder(share, user, core, node.clock) if share else None
         self._later(core)
 
     def _later(self, core: PeerCore) -> None:
@@ -72,9 +72,35 @@ class Chores:
 
     def drain(self, seconds: float, destroy: bool = False) -> None:
         """Drain the node, together with what its shared folder has not published yet."""
-        if seconds > 0:
-            pending = [] if self._folder is None or self._user.core is not self._core else self._folder.scan()
-            self._user.drain(seconds, pending, destroy)
+        folder, kernel, index = self._folder, self._world.kernel, self._node.index
+        if seconds <= 0:
+            return
+        if folder is None or self._user.core is not self._core:
+            self._user.drain(seconds, destroys=lambda: destroy)
+            return
+        began, boot = folder.flush(), kernel.boot(index)
+        pending, answers = folder.scan(), list[object]()
+
+        def close_when_flushed() -> None:
+            if self._node.paused or folder.may_flush_more(began, began + seconds):
+                if self._node.clock() < began + seconds:
+                    kernel.at(kernel.now + _INTERVAL, index, boot, close_when_flushed)
+            else:
+                close()
+
+        def published(answer: object) -> None:
+            answers.append(answer)
+            if len(answers) == len(pending):
+                close_when_flushed()
+
+        awaits_more = bool(pending) or folder.may_flush_more(began, began + seconds)
+        close = self._user.drain(
+            seconds, awaits_more=awaits_more, destroys=lambda: destroy and folder.is_flushed(began)
+        )
+        for found in pending:
+            self._user.publish_found(found, published)
+        if awaits_more and not pending:
+            close_when_flushed()
 
     def _scan(self, folder: SharedFolder) -> None:
         """Publish what has changed in the shared folder, and withdraw the old names of renamed files."""
@@ -82,6 +108,8 @@ class Chores:
             self._user.publish_found(found)
         for record, end in folder.ends:
             self._user.expire(record, end)
+        for record in folder.releases:
+            self._user.release(record)
         for key in folder.old_names():
             self._user.withdraw((key.kind, key.name), renamed=True)
 

@@ -1,6 +1,7 @@
 """The delivery folder of a simulated machine. It carries out what `protocol/delivering.py` decides."""
 
 from functools import partial
+from typing import NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config.settings import DeliverRule
@@ -17,6 +18,13 @@ from ringgossip.simulation.node import Node
 from ringgossip.simulation.users.files import Name
 from ringgossip.simulation.users.user import User
 from ringgossip.simulation.world import World
+
+
+class _Turn(NamedTuple):
+    slot: Slot
+    rule: DeliverRule
+    before: Entry | None
+    place: PutVersion | None
 
 
 class DeliveryFolder:
@@ -63,22 +71,45 @@ class DeliveryFolder:
         for key in planner.all_keys() if planner.rules else ():
             planner.mark(planner.slot_of(key))
         for slot in list(planner.dirty):
-            rule, before = planner.begin(slot), planner.entry(slot)
-            assert rule is not None
-            decision = planner.decide(slot, rule, now)
-            if decision is Otherwise.REMOVE:
-                planner.entries.forget(slot.path)
-                if slot in self.files:
-                    self._witness.folder(self._node).removed(self.files.pop(slot))
-            elif isinstance(decision, PutVersion) and decision.not_before <= now:
-                self._place(planner.entries, slot, rule, decision)
-                planner.placed(slot, decision.record)
+            if slot in planner.dirty:  # It may have been part of a swap.
+                self._deliver_batch(core, planner, slot, now)
+        planner.check_authors(now)
+        for slot, search in planner.searches().items():
+            self._user.request("deliver", search, partial(self._fetch_older_version, planner, slot))
+
+    def _deliver_batch(self, core: PeerCore, planner: Planner, first: Slot, now: float) -> None:
+        """Handle a slot, and the others of its swap. All are planned before any of them changes."""
+        turns = [self._begin(planner, first, now)]
+        swap = turns[0].place.swap.slots if turns[0].place else ()
+        turns += [self._begin(planner, slot, now) for slot in swap if slot != first]
+        turns.sort(key=lambda turn: (*swap, turn.slot).index(turn.slot))
+        changed = []
+        for slot, rule, _, place in turns:
+            if place is not None:
+                changed += [slot] if self.files.get(slot) != place.record else []
+                self._place(planner.entries, slot, rule, place)
+                planner.placed(slot, place.record)
+        for slot in changed:
+            self._witness.swapped_in(self._node, self.files[slot], is_reported=slot.path in planner.notes)
+        for slot, rule, before, _ in turns:
             planner.checked(slot, before, now)
             if core.query.rule_settings().keep:
                 state = planner, slot, planner.entry(slot), may_link(rule), planner.is_there
                 self._node.give(VERB, 0, core.delivery_checked, *state)
-        for slot, search in planner.searches().items():
-            self._user.request("deliver", search, partial(self._fetch_older_version, planner, slot))
+
+    def _begin(self, planner: Planner, slot: Slot, now: float) -> _Turn:
+        """Decide what a slot should hold. A removal happens at once."""
+        planner.schedule(slot)
+        rule, before = planner.begin(slot), planner.entry(slot)
+        assert rule is not None
+        decision = planner.decide(slot, rule, now)
+        if decision is Otherwise.REMOVE:
+            planner.entries.forget(slot.path)
+            if slot in self.files:
+                self._witness.undelivered(self._node, self.files.pop(slot))
+        if isinstance(decision, PutVersion) and decision.not_before <= now:
+            return _Turn(slot, rule, before, decision)
+        return _Turn(slot, rule, before, None)
 
     def _place(self, entries: Entries, slot: Slot, rule: DeliverRule, place: PutVersion) -> None:
         record, present = place.record, self.files.get(slot)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Scalar
 from ringgossip.kinds import KINDS
+from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.world import World
 
@@ -20,6 +21,9 @@ class File:
     modified_ns: int
     games: frozenset[int] = frozenset()
     metadata: Mapping[str, Scalar] = field(default_factory=dict)
+    inode: int | None = None  # None: each content has its own
+    is_open: bool = False  # for writing
+    is_cut: bool = False  # It fails its format's check.
 
 
 class Files:
@@ -29,6 +33,11 @@ class Files:
         self._world = world
         self._node = node
         self.all: dict[Name, File] = {}
+
+    def time(self, age: float = 0.0) -> int:
+        """Return the mtime of a file that this machine wrote `age` seconds ago."""
+        clock = self._node.clock
+        return round(1000 * (EPOCH + self._world.now + clock.offset + clock.wall_offset - age)) * 10**6
 
     def write(self, name: Name, file: File) -> None:
         """Create or replace a file."""

@@ -1,11 +1,11 @@
 """`share:` on a simulated machine: scans its files, and lets `protocol/sharing/` decide.
 
-Files are written in one step, so none has to settle.
+A mirror sends saves, with the default settle time (`mirrored_saves.py`). Any other entry publishes each file
+that is not cut at once.
 """
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple
 from zlib import crc32
 
 from ringgossip._base.signature import Signature
@@ -18,41 +18,37 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Marks, PublishedFile, Settling
 from ringgossip.protocol.sharing.targets import find_target
-from ringgossip.simulation.users.files import File, Files, Name
-
-
-class Found(NamedTuple):
-    """A file that a scan publishes."""
-
-    name: Name
-    preexisting: bool  # The first scan found it, and it has not changed since.
-    revive: bool  # It was renamed to this name.
-    target: Target | None  # of a pointer
+from ringgossip.simulation.users.files import File
+from ringgossip.simulation.users.mirrored_saves import MirroredSaves
+from ringgossip.simulation.users.user import Found, User
 
 
 def _signature(name: str, file: File) -> Signature:
-    """Return a signature in which a rename changes only the ctime, and a write the inode."""
-    return Signature(file.manifest.size, file.modified_ns, crc32(name.encode()), crc32(file.manifest.root))
+    """Return a signature in which a rename changes only the ctime."""
+    inode = crc32(file.manifest.root) if file.inode is None else file.inode
+    return Signature(file.manifest.size, file.modified_ns, crc32(name.encode()), inode)
+
+
+def _settling(share: ShareFolder) -> Settling:
+    return Settling(share if share.sends_saves else replace(share, settle_seconds=0), Marks())
 
 
 class SharedFolder:
     """The scans of one run of a peer."""
 
     def __init__(
-        self,
-        shares: tuple[ShareFolder, ...],
-        files: Files,
-        core: PeerCore,
-        published: Callable[[Name], File | None],
-        clock: Callable[[], float],
+        self, shares: tuple[ShareFolder, ...], user: User, core: PeerCore, clock: Callable[[], float]
     ) -> None:
-        """`published` returns the state in which the data folder last published a file."""
-        self._files = files
+        self._files = user.files
         self._clock = clock
-        self._entries = {
-            Settling(replace(share, settle_seconds=0), Marks()): ShareRecords(share, core) for share in shares
+        self._entries = {_settling(share): ShareRecords(share, core) for share in shares}
+        self._mirrors = {
+            settling: MirroredSaves(settling, records, user, core, clock)
+            for settling, records in self._entries.items()
+            if settling.share.sends_saves
         }
         self.ends: list[tuple[Record, Life]] = []  # what the mirrors gave up in the last scan
+        self.releases: list[Record] = []
         for settling, records in self._entries.items():
             kind, found = settling.share.kind, self._found(settling.share)
             if KINDS[kind].has_games:
@@ -60,7 +56,7 @@ class SharedFolder:
             sources = {
                 one.name: PublishedFile(_signature(one.name, file), file.manifest.root, file.metadata)
                 for one in core.query.listed()
-                if (file := published((kind, one.name))) is not None
+                if (file := user.published((kind, one.name))) is not None
             }
             done = [
                 name
@@ -82,26 +78,56 @@ class SharedFolder:
 
     def scan(self) -> list[Found]:
         """Return the files to publish, in order."""
-        now, result, self.ends = self._clock(), [], []
+        now, result = self._clock(), []
+        self.ends, self.releases = [], []
         for settling in sorted(self._entries, key=lambda one: bool(one.share.after)):  # targets first
             share, records, settling.scanned_at = settling.share, self._entries[settling], now
-            found, mirror = self._found(share), records.mirror
-            missing = mirror.absent(settling, found)
-            for name in settling.finished(found, now):
-                seen = settling.seen[name]
-                if not share.after or find_target(
-                    name, seen.signature, settling, self._entries, records, now
-                ):
-                    seen.done = seen.signature
-                    result.append(
-                        Found((share.kind, name), seen.preexisting, settling.revives(name), seen.target)
-                    )
-            for name, seen in settling.seen.items():
+            found, mirrored = self._found(share), self._mirrors.get(settling)
+            missing = records.mirror.absent(settling, found)
+            result += self._singly(settling, found, now) if mirrored is None else mirrored.scanned(found, now)
+            for name in found:
                 content = Target.of(share.kind, name, self._files.all[share.kind, name].manifest.root.hex())
-                seen.content = content if content == records.as_target(name) else None
-            self.ends += mirror.scanned(settling, missing, now).ends
+                settling.seen[name].content = content if content == records.as_target(name) else None
+            save = None if mirrored is None else mirrored.saves.current
+            decisions = records.mirror.scanned(settling, missing, now, save=save)
+            self.ends += decisions.ends
+            self.releases += decisions.releases
         return result
+
+    def _singly(self, settling: Settling, found: dict[str, Signature], now: float) -> list[Found]:
+        share, records, result = settling.share, self._entries[settling], []
+        for name in settling.finished(found, now):
+            seen = settling.seen[name]
+            if self._files.all[share.kind, name].is_cut:
+                continue
+            if not share.after or find_target(name, seen.signature, settling, self._entries, records, now):
+                seen.done = seen.signature
+                result.append(
+                    Found((share.kind, name), seen.preexisting, settling.revives(name), seen.target)
+                )
+        return result
+
+    def flush(self) -> float:
+        """Let the mirrors know that a drain begins, and return the time."""
+        now = self._clock()
+        for settling in self._mirrors:
+            settling.flushed_at = now
+        return now
+
+    def may_flush_more(self, since: float, deadline: float) -> bool:
+        """Return whether a mirror may still publish, by `deadline`, a change from before `since`."""
+        return any(mirror.can_finish(_unpublished(mirror, since), deadline) for mirror in self._mirrors)
+
+    def is_flushed(self, since: float) -> bool:
+        """Return whether the mirrors have published all changes from before `since`."""
+        return not any(mirror.refused or _unpublished(mirror, since) for mirror in self._mirrors)
 
     def old_names(self) -> list[ArtifactKey]:
         """Return the old names of renamed files that are to be withdrawn now."""
         return [key for one, records in self._entries.items() for key, _ in records.renamed_away(one.renames)]
+
+
+def _unpublished(settling: Settling, since: float) -> list[str]:
+    return settling.unpublished(
+        (name for name, seen in settling.seen.items() if seen.first_found <= since), since
+    )

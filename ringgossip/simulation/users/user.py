@@ -3,7 +3,7 @@
 A command on a machine whose peer is down or paused does nothing. `User.results` has what the others answered.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial, update_wrapper
 from typing import Any, NamedTuple
@@ -12,17 +12,18 @@ from ringgossip.content.order import mirror_series
 from ringgossip.content.pointers import KEPT_VERSIONS, Target
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed
+from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests import answers
+from ringgossip.protocol.sharing.statements import NO_STATEMENT, Statement
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import EPOCH, VERB
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.oracle.ledger import Cause
 from ringgossip.simulation.users.files import File, Files, Name
-from ringgossip.simulation.users.shared_folder import Found
 from ringgossip.simulation.world import World
 
 _Then = Callable[[Any], None]
@@ -43,6 +44,18 @@ def _with(method: Callable[..., list[Effect]], **keys: Any) -> Callable[..., lis
 
 def _nothing(answer: Any) -> None:
     """Ignore an answer."""
+
+
+class Found(NamedTuple):
+    """A file that a scan publishes."""
+
+    name: Name
+    preexisting: bool  # The first scan found it, and it has not changed since.
+    revive: bool  # It was renamed to this name.
+    target: Target | None = None  # of a pointer
+    statement: Statement = NO_STATEMENT
+    published_at: int = 0  # of a save, in Unix milliseconds
+    answered: _Then = _nothing
 
 
 class User:
@@ -113,6 +126,10 @@ class User:
 
     # --- publishing -------------------------------------------------------------------------------
 
+    def is_publishing(self, name: Name) -> bool:
+        """Return whether another publication of a name would have to wait for its turn."""
+        return (self._world.kernel.boot(self._node.index), name) in self._waiting
+
     def publish(
         self,
         name: Name,
@@ -125,6 +142,8 @@ class User:
         offloaded: bool = False,
         is_shared: bool = False,
         target: Target | None = None,
+        statement: Statement = NO_STATEMENT,
+        published_at: int = 0,
         then: _Then = _nothing,
     ) -> None:
         """Publish a file as it is now, if it exists."""
@@ -161,12 +180,17 @@ class User:
         life = life._replace(
             preexisting=preexisting, one_version=versions == 1, offloaded=offloaded, undoable=is_shared
         )
-        if not offloaded and any(
-            one.mirror and one.kind == name[0] for one in self._world.specs[node.index].share
-        ):
+        life = life._replace(partners=statement.partners, published_at=published_at)
+        mirrors = (share for share in self._world.specs[node.index].share if share.mirror)
+        if not offloaded and any(share.kind == name[0] and fits(name[1], share.match) for share in mirrors):
             life = life._replace(series=mirror_series(*name))
         manifest, facts = file.manifest, {"games_total": len(file.games)} if file.games else {}
-        metadata = {**file.metadata, **facts, **({} if target is None else target.metadata)}
+        metadata = {
+            **file.metadata,
+            **facts,
+            **statement.label,
+            **({} if target is None else target.metadata),
+        }
         content = (manifest.size, manifest.chunk_size, manifest.root, metadata)
         draft = Draft(
             ticket,
@@ -182,16 +206,21 @@ class User:
 
     def publish_found(self, found: Found, then: _Then = _nothing) -> None:
         """Publish what a scan of the shared folder has found."""
-        name, preexisting, revive, target = found
-        versions = None if target is None else KEPT_VERSIONS
+
+        def answered(answer: Published | PublishRefused) -> None:
+            found.answered(answer)
+            then(answer)
+
         self.publish(
-            name,
-            versions=versions,
-            revive=revive,
-            preexisting=preexisting,
+            found.name,
+            versions=KEPT_VERSIONS if found.target else found.statement.versions or None,
+            revive=found.revive or found.statement.revives,
+            preexisting=found.preexisting,
             is_shared=True,
-            target=target,
-            then=then,
+            target=found.target,
+            statement=found.statement,
+            published_at=found.published_at,
+            then=answered,
         )
 
     def _is_begun_again(self, name: Name, file: File) -> bool:
@@ -218,6 +247,13 @@ class User:
             if self._witness is not None:
                 self._witness.updated_oracle().rotates(record)
             self._node.give(VERB, 0, core.expire, record, end)
+
+    def release(self, record: Record) -> None:
+        """Give up this node's copy of a file that was deleted from a mirror."""
+        if (core := self.core) is not None:
+            if self._witness is not None:
+                self._witness.updated_oracle().releases(record)
+            self._node.give(VERB, 0, core.release_rotated, record)
 
     def pin(self, name: Name, origin: str | None, pinned: bool) -> None:
         """Set or clear a pin. On its author, a pin brings back an expired artifact from its file."""
@@ -359,26 +395,28 @@ class User:
         own = frozenset(holding.record for holding in node.disk.holdings.values() if holding.of_user)
         self.request("gc", answers.GcRequest(False, force, own), collected)
 
-    def drain(self, seconds: float, pending: Sequence[Found] = (), destroy: bool = False) -> None:
-        """Copy what this node holds to other nodes. The drain stays open until `pending` is published."""
+    def drain(
+        self, seconds: float, *, awaits_more: bool = False, destroys: Callable[[], bool] = lambda: False
+    ) -> Callable[[], None]:
+        """Copy what this node holds to other nodes. After a success, `destroys` may end the machine.
+
+        With `awaits_more`, the drain stays open for further publications until the result is called.
+        """
         node, core, end = self._node, self._node.core, self._world.now + seconds
         if core is None:
-            return
-        answered: list[object] = []
+            return lambda: None
 
-        def published(answer: object) -> None:
-            answered.append(answer)
-            if len(answered) == len(pending) and ticket in node.awaited:
+        def close() -> None:
+            if ticket in node.awaited:
                 node.give(VERB, ticket, core.drain, ticket, max(0.0, end - self._world.now))
 
         def drained(report: answers.DrainReport) -> None:
-            if destroy and not report.below:
+            if not report.below and destroys():
                 self._world.gone[node.index] = None
                 self._world.crash(node.index, machine=True)
 
         if self._witness is not None:
             self._witness.updated_oracle().drains(node.name)
         ticket = self._ticket("drain", drained)
-        node.give(VERB, ticket, _with(core.drain, awaits_more=bool(pending)), ticket, seconds)
-        for found in pending:
-            self.publish_found(found, published)
+        node.give(VERB, ticket, _with(core.drain, awaits_more=awaits_more), ticket, seconds)
+        return close

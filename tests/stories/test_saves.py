@@ -1,0 +1,96 @@
+"""Programs that save several files into a simulated mirror. `play` fails if a reader sees a torn save."""
+
+import pytest
+import yaml
+from lifecycle_stories import Ending, play, short
+
+from ringgossip.errors import ConfigError
+from ringgossip.protocol.sharing.saves import Saves
+from ringgossip.simulation.stories.schema import story_of
+
+PEERS = "peers: [{name: a, share: [{kind: models, mirror: true}]}, {name: b, deliver: [{kind: models}]}]"
+STEPS = 'by: a, size: 4 KiB, files: ["step-{n}/model", "step-{n}/state"], pointer: latest'
+IN_PLACE = "by: a, size: 4 KiB, files: [model, state, rest]"
+KILLED = f"""
+{PEERS}
+workload:
+  - checkpoints: {{{STEPS}, keep: 1, at: 5.5, writing: 2}}
+  - kill: {{by: a, at: 22.5}}
+"""
+
+
+def delivered(ending: Ending) -> list[str]:
+    return sorted(map(short, ending.chores("b").delivered.values()))
+
+
+def test_reader_keeps_the_last_whole_save_of_a_killed_program() -> None:
+    ending = play(KILLED)
+    assert delivered(ending) == ["a/latest@1", "a/step-1/model@1", "a/step-1/state@1"]
+    assert ending.user("a").files.all["models", "step-2/state"].is_cut
+
+
+def test_save_that_leaves_beside_a_cut_file_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Saves, "_held_by_cut_files", lambda saves: {})
+    with pytest.raises(AssertionError, match="a file of an unfinished save was delivered"):
+        play(KILLED)
+
+
+@pytest.mark.parametrize(("skip", "pointer"), [("false", "a/latest@3"), ("true", "a/latest@2")])
+def test_restarted_program_replaces_what_it_had_saved(skip: str, pointer: str) -> None:
+    ending = play(KILLED.replace("at: 22.5", f"at: 22.5, seconds: 8, skip: {skip}") + "safety: 65")
+    assert delivered(ending) == [pointer, "a/step-3/model@1", "a/step-3/state@1"]
+
+
+def test_time_of_writing_is_no_pause_between_saves_that_leave_no_quiet() -> None:
+    ending = play(f"""
+        {PEERS}
+        safety: 70
+        workload: [{{checkpoints: {{{IN_PLACE}, pointer: done, at: 5.5, saves: 5, writing: 3, every: 2}}}}]
+    """)
+    assert delivered(ending) == [
+        "a/done@3",
+        "a/model@3",
+        "a/rest@3",
+        "a/state@3",
+    ]  # Two saves show the rhythm.
+
+
+def test_drain_between_two_files_sends_no_part_of_a_usual_save() -> None:
+    ending = play(f"""
+        {PEERS}
+        safety: 50
+        workload:
+          - checkpoints: {{{IN_PLACE}, at: 5.5, saves: 2, writing: 1, pause: 3.5}}
+          - drain: {{peers: a, at: 26.2, seconds: 15}}
+    """)
+    assert delivered(ending) == ["a/model@2", "a/rest@2", "a/state@2"]
+
+
+def test_deleted_save_goes_after_its_successor_if_both_are_due_at_once() -> None:
+    ending = play(f"""
+        {PEERS}
+        workload: [{{checkpoints: {{{STEPS}, keep: 1, at: 5.5, saves: 2}}}}]
+    """)
+    keys = ending.chores("b")._deliveries._planner.all_keys()
+    assert [key.name for key in keys[:5]] == [
+        "latest",
+        "step-2/model",
+        "step-2/state",
+        "step-1/model",
+        "step-1/state",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        ("files: [x, x]", "a name occurs twice"),
+        ("files: [x], pointer: x", "a name occurs twice"),
+        ("files: [x], delete_first: true", "deletes nothing without `keep`"),
+        ("files: [../x]", "cannot be published"),
+        ("files: []", "at least 1"),
+    ],
+)
+def test_inconsistent_program_is_refused(keys: str, cause: str) -> None:
+    with pytest.raises(ConfigError, match=cause):
+        story_of(yaml.safe_load(f"workload: [{{checkpoints: {{by: 0, {keys}}}}}]"))
