@@ -13,7 +13,7 @@ from ringgossip.simulation.stories.schema import TASKS
 from ringgossip.simulation.sweep import Here, run_seed, sweep
 from ringgossip.wire.messages import Batch
 
-SEEDS = (*range(1, 181), 265)  # Few stories lose a version; the last one does.
+SEEDS = range(1, 181)
 
 
 @pytest.mark.slow
@@ -22,7 +22,7 @@ def test_fixed_seeds_keep_every_guarantee() -> None:
     assert batch.passed, [*((each.seed, each.detail) for each in batch.failed), batch.differing]
     assert batch.twice
     seen = {name for outcome in batch.outcomes.values() for name in outcome.seen}
-    assert {"ArtifactExpired", "ArtifactEvicted", "ArtifactShrank", "VersionLost", "AuthorChanged"} <= seen
+    assert {"ArtifactExpired", "ArtifactEvicted", "ArtifactShrank", "AuthorChanged"} <= seen
 
 
 def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
@@ -416,3 +416,17 @@ def test_bucket_need_not_store_what_only_a_node_with_a_wrong_clock_still_lists()
     ending = play(story, seed=20096)
     assert ending.listed("d") and not ending.listed("a")
     assert ending.chores("d").shown().explains_expiry
+
+
+def test_version_that_is_lost_with_its_author_gives_way_to_the_one_before() -> None:
+    ending = play("""
+        peers: [{name: a}, {name: b, want: all}, {name: c, want: all}]
+        network: {latency: 0.1}
+        safety: 70
+        workload:
+          - publish: {by: a, size: 4 KiB}
+          - publish: {by: a, size: 4 KiB, at: 15}
+          - terminate: {peers: a, at: 15.15}
+    """)
+    assert "VersionLost" in ending.run.history.seen
+    assert ending.held("b") == ["a/file@1"]
