@@ -66,6 +66,21 @@ def test_drain_between_two_files_sends_no_part_of_a_usual_save() -> None:
     assert delivered(ending) == ["a/model@2", "a/rest@2", "a/state@2"]
 
 
+@pytest.mark.parametrize(
+    ("program", "down_for"),
+    [("writing: 0.1, pause: 2.5, saves: 1", 2), ("writing: 3, pause: 2.5, saves: 2, every: 7", 20)],
+    ids=["between two files", "just before the next save"],
+)
+def test_peer_that_starts_while_its_program_saves_sends_no_part(program: str, down_for: int) -> None:
+    ending = play(f"""
+        {PEERS}
+        safety: 55
+        workload: [{{checkpoints: {{{IN_PLACE}, at: 5.5, {program}}}}}]
+        faults: [{{crash: {{peer: a, at: 4, seconds: {down_for}}}}}]
+    """)
+    assert delivered(ending) == ["a/model@1", "a/rest@1", "a/state@1"]
+
+
 def test_deleted_save_goes_after_its_successor_if_both_are_due_at_once() -> None:
     ending = play(f"""
         {PEERS}

@@ -211,6 +211,7 @@ class Saves:
         for name in written:
             self._take_over(self._unsent.get(name), goes_on=name in self._was_open)
             self._unsent[name] = self.current
+        self._wait_with_recent(written)
         # A file that is open in two scans is still being written, and not written again.
         self.current.rhythm.note({name: shapes[name] for name in written if name not in self._was_open}, now)
         if not self.current.sent and (repeated := self.current.rhythm.split(self._states)):
@@ -230,6 +231,17 @@ class Saves:
             }
             self.current.files = unsent | self.current.files
             self._unsent |= dict.fromkeys(unsent, self.current)
+
+    def _wait_with_recent(self, written: list[str]) -> None:
+        """Let the files from just before the start leave with the current save, which they may be part of.
+
+        The peer may have started between two files, and their times do not show how long each was written.
+        """
+        modified = self._settling.modified
+        since = max(map(modified, written), default=math.inf) - LONGEST_WAIT * 1e9
+        for name, save in self._unsent.items():
+            if save.is_preexisting and modified(name) > since:
+                save.is_preexisting = False
 
     def _continues(self, written: Mapping[str, Shape], now: float) -> bool:
         """After a pause, a save goes on if it waits for just these files, or if files are only deleted."""
