@@ -81,6 +81,46 @@ def test_peer_that_starts_while_its_program_saves_sends_no_part(program: str, do
     assert delivered(ending) == ["a/model@1", "a/rest@1", "a/state@1"]
 
 
+def test_cut_file_holds_the_unsent_save_whose_file_it_has_overwritten() -> None:
+    ending = play(f"""
+        {PEERS}
+        safety: 60
+        workload:
+          - checkpoints: {{by: a, size: 4 KiB, files: [r0, r1], pointer: p, at: 13.15, every: 2, writing: 3}}
+          - kill: {{by: a, at: 30.53}}
+    """)
+    assert delivered(ending) == []
+
+
+def test_saves_from_before_the_start_teach_what_a_cut_file_holds() -> None:
+    files = 'files: ["s-{n}/r0", "s-{n}/r1", "s-{n}/r2"], size: 4 KiB, saves: 4, every: 7'
+    ending = play(f"""
+        {PEERS}
+        safety: 90
+        workload:
+          - checkpoints: {{by: a, {files}, at: 10.57, writing: 0.6, pause: 2.5}}
+          - kill: {{by: a, at: 38.72, seconds: 8, skip: true}}
+          - kill: {{by: a, at: 50.36}}
+        faults: [{{crash: {{peer: a, at: 4, seconds: 33.7}}}}]
+    """)
+    assert {name.split("/")[1] for name in delivered(ending)} == {"s-1", "s-2"}
+
+
+def test_last_file_of_a_save_names_those_that_left_before_a_restart() -> None:
+    files = 'files: ["a{n}", "b{n}", "c{n}", "d{n}"], pointer: p, size: 64 KiB, chunk_size: 16 KiB'
+    ending = play(f"""
+        peers:
+          - {{name: a, share: [{{kind: models, mirror: true}}]}}
+          - {{name: b, deliver: [{{kind: models}}], down: 15 KB/s}}
+        safety: 150
+        workload:
+          - checkpoints: {{by: a, {files}, at: 22.68, every: 12, writing: 0.1, pause: 2.5}}
+          - kill: {{by: a, at: 53.22, seconds: 8, skip: true}}
+        faults: [{{crash: {{peer: a, at: 71.3, seconds: 2}}}}]
+    """)
+    assert {"a/d3@1", "a/p@2"} <= set(delivered(ending))
+
+
 def test_deleted_save_goes_after_its_successor_if_both_are_due_at_once() -> None:
     ending = play(f"""
         {PEERS}

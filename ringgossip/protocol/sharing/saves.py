@@ -263,7 +263,9 @@ class Saves:
 
     def _read_catalog(self) -> None:
         """Learn the unknown patterns from what is published: by an earlier run, or by another trainer."""
-        self._has_read_catalog = True
+        # The files from before the start teach too, but only once they are published.
+        from_before = (name for name in self._unsent if self._settling.seen[name].preexisting)
+        self._has_read_catalog = not any(map(self._is_due, from_before))
         by_author: dict[str, dict[str, int]] = {}
         for record in self._listed():
             if record.life.partners:
@@ -289,13 +291,18 @@ class Saves:
     def _note_preexisting(self, names: list[str]) -> None:
         """Only their times show which of the files that were found at the start were saved together."""
         seen = self._settling.seen
-        times = {name: self._settling.modified(name) for name in names if seen[name].done is None}
-        if times:
-            self._read_catalog()
-            self._has_read_catalog = False  # It may be incomplete so soon.
-        for together in by_quiet_moments(times, self._settle):
-            files = {name: shape_of(self._marks.paths_of(name)) for name in together}
-            self._unsent |= dict.fromkeys(together, Save(files=files, is_preexisting=True))
+        if all(seen[name].done is not None for name in names):
+            return
+        self._read_catalog()
+        self._has_read_catalog = False  # It may be incomplete so soon.
+        for together in by_quiet_moments(
+            {name: self._settling.modified(name) for name in names}, self._settle
+        ):
+            files = {
+                name: shape_of(self._marks.paths_of(name)) for name in together if seen[name].done is None
+            }
+            sent = {name: Shape() for name in together if name not in files}  # by the last run of the peer
+            self._unsent |= dict.fromkeys(files, Save(files=files, sent=sent, is_preexisting=True))
 
     # --- rule 2: when it leaves -------------------------------------------------------------------
 
@@ -333,7 +340,8 @@ class Saves:
         for save, names in saves.items():
             coming = (name for name in save.files if self._unsent.get(name) is save and self._is_due(name))
             if all(name in finished or self._was_refused(name) for name in coming):
-                yield Batch(names)
+                earlier = list(filter(self._has_left, save.sent))
+                yield Batch(names, earlier if len(names) + len(earlier) <= MAX_TOGETHER else ())
 
     def _leaving(self, now: float) -> Iterable[Batch]:
         """Yield the current save if it is due. It takes along what earlier ones have left unsent."""
@@ -490,8 +498,9 @@ class Saves:
                 continue
             save.cut.add(cut)
             partners = self._partners_of_cut(cut, save)
-            for name, shape in save.files.items():
-                is_partner = self._unsent.get(name) is save and not partners.isdisjoint(shape)
+            for name, own in self._unsent.items():
+                # An earlier save that has yet to leave may have lost a file to this one.
+                is_partner = cut in own.files and not partners.isdisjoint(own.files.get(name, ()))
                 if is_partner and not self._is_cut(name):
                     held[name] = cut
         return held
