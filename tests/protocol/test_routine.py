@@ -194,7 +194,9 @@ def test_author_without_cpu_time_leaves_it_to_a_late_trainer(world, monkeypatch)
     play(world, AUTHOR, seconds=20.0)
     assert copies(world, sequence + 1) == 0
     world.run(55.0)
-    assert copies(world, sequence + 1) == 2
+    assert copies(world, sequence + 1) == 0
+    world.run(180.0)
+    assert copies(world, sequence + 1) == 2, "repair covers the batches that were lost"
 
 
 @pytest.mark.parametrize("who", ["author", "trainer", "backup"])

@@ -2,7 +2,7 @@
 
 - The audience always is.
 - Backup holders are, unless a lasting node that wants the file is current. Then they wait for their batch.
-  While our CPU is short, that node may be as late as a batch.
+  While our CPU is short, that node need only be alive.
 - All members are when a caller waits for copies, in a stop or a drain, or if a link to the audience breaks.
 """
 
@@ -117,18 +117,16 @@ class Announcing:
 
     def _is_paced(self, growing: _Growing, now: float) -> bool:
         """Return whether a lasting node that wants the artifact is current, so that backups can wait."""
-        record, settings = growing.newest, self._settings
+        record = growing.newest
         # Without enough CPU time, we make the trainer late ourselves, and miss its answers to our probes.
         # Sending every version to the backups too would make that worse, and never end.
         is_overloaded = self._membership.lag.is_overloaded
-        within = settings.interval if is_overloaded else settings.current_within
-        current = self._replica_map.confirmed(growing.as_of(now - within))
-        wanters = [peer for peer in self._audience.wanters(record) if peer in current]
+        current = self._replica_map.confirmed(growing.as_of(now - self._settings.current_within))
         return any(
             not wanter.ephemeral
             and may_receive(wanter, record.kind)
-            and (is_overloaded or not self._membership.suspected(wanter.peer))
-            for wanter in self._placement.staying(wanters)
+            and (is_overloaded or (wanter.peer in current and not self._membership.suspected(wanter.peer)))
+            for wanter in self._placement.staying(self._audience.wanters(record))
         )
 
     # --- inputs -----------------------------------------------------------------------------------
