@@ -30,7 +30,8 @@ Step = tuple[str, Data]
 
 class _Drawing:
     def __init__(self, seed: int) -> None:
-        candidates = map(simulator.draw, count(seed, _NEXT_CANDIDATE))
+        # This search has programs of its own (`runs.py`), and cannot play the simulator's.
+        candidates = (simulator.draw(base, with_programs=False) for base in count(seed, _NEXT_CANDIDATE))
         self._base = next(story for story in candidates if len(story["peers"]) <= _MAX_MACHINES)
         self._random = Random(seed)
         self._has_defaults = seed % 2 == 0

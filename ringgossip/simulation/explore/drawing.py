@@ -33,14 +33,15 @@ LOG, POINTER = "train.log", "latest"
 class _Drawing:
     """One story in the making."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, with_programs: bool) -> None:
         self._random = Random(derive(seed, "explore"))
         # Themes take turns by number, so a new theme leaves the stories of other seeds as they are.
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
         self._is_forking = seed % 13 == 7
         self._is_mirror = seed % 11 == 1
-        self._saving = Random(derive(seed, "saves")) if self._is_mirror or seed % 9 == 8 else None
+        has_program = with_programs and (self._is_mirror or seed % 9 == 8)
+        self._saving = Random(derive(seed, "saves")) if has_program else None
         self._is_fleet = seed % 17 in (3, 8, 12) and not self._is_pipeline
         self._is_returning = seed % 4 == 1 and not self._is_failover
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
@@ -480,6 +481,6 @@ def _kind(subject: str) -> str:
     return {DATABASE: "games", LOG: "files"}.get(subject, "models")
 
 
-def draw(seed: int) -> Data:
+def draw(seed: int, *, with_programs: bool = True) -> Data:
     """Return the story of a seed, as the data of a story file."""
-    return {"story": f"explored_{seed}"} | _Drawing(seed).story()
+    return {"story": f"explored_{seed}"} | _Drawing(seed, with_programs=with_programs).story()
