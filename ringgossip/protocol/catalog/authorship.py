@@ -166,7 +166,7 @@ class Authorship:
         """Sign that our newest version is pinned, or no longer is.
 
         A version that only its pin has kept expires at once, so the bucket never stores the amendment. A
-        cluster that starts from the bucket would find it pinned for good. So we also sign its end.
+        cluster that starts from the bucket would keep it pinned forever. So we also sign its end.
         """
         life = record.life._replace(pinned=pinned)
         is_by_count = self._catalog.cutoffs.ends_by_count(record, life)

@@ -67,7 +67,7 @@ class ProgramDrawing:
         return [f"{top}/{layout.replace('{file}', name)}{suffix}" for name in names]
 
     def _kills(self, keys: Data) -> tuple[list[Data], float]:
-        """Kill the program inside some of its saves; the last time, perhaps for good."""
+        """Kill the program inside some of its saves; the last time, perhaps without a restart."""
         count, now = len(keys["files"]), keys["at"]
         saving = count * keys["writing"] + (count - ("pointer" not in keys)) * keys["pause"]
         kills: list[Data] = []
