@@ -116,6 +116,40 @@ async def test_save_goes_on_after_a_pause_of_twenty_seconds(run: Run) -> None:
     assert steps(run) == [6, 6]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_saves_that_take_over_a_minute_to_write_arrive_whole_after_the_first(tmp_path, restarts):
+    seconds = 45  # for each file, a byte at a time
+    header = b'{"w":{"dtype":"U8","shape":[%d],"data_offsets":[0,%d]}}' % (seconds, seconds)
+    names = ("left.safetensors", "right.safetensors")
+
+    async def save_slowly(run: Run, step: int) -> set[tuple[bytes, ...]]:
+        """Return the states that the reader saw meanwhile."""
+        states = set()
+        for name in names:
+            with (run.folder / name).open("wb", buffering=0) as file:
+                file.write(len(header).to_bytes(8, "little") + header)
+                for _ in range(seconds):
+                    file.write(b"%d" % step)
+                    virtual_time.touch(run.folder / name)
+                    await trio.sleep(1)
+                    states.add(tuple(read(run, name)[-1:] for name in names))
+        await until_quiet(REST)
+        return states
+
+    @on_peers()
+    async def story(run: Run) -> None:
+        await save_slowly(run, 1)
+        assert await save_slowly(run, 2) == {(b"1", b"1")}
+        if restarts:
+            await run.a.stop()
+            await run.nursery.start(run.a.run)
+            await until_quiet(REST)
+        assert await save_slowly(run, 3) == {(b"2", b"2")}
+        assert [read(run, name)[-1:] for name in names] == [b"3", b"3"]
+
+    story(tmp_path)
+
+
 @on_peers()
 async def test_save_without_a_usual_file_leaves_within_a_minute_or_at_a_drain(run: Run) -> None:
     await teach(run, 13)

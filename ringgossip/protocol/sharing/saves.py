@@ -56,6 +56,7 @@ class Save:
     lacking: Shape = field(default_factory=Shape)  # the usual files without which it has left
     cut: set[str] = field(default_factory=set)  # those of `files` that were cut when it last had them
     rhythm: Rhythm = field(default_factory=Rhythm)
+    paused: float = 0.0  # seconds between its changes, without those in which a file was being written
     is_endless: bool = False  # Files have left because the folder is never quiet.
     is_preexisting: bool = False  # It was saved before the start.
 
@@ -202,6 +203,8 @@ class Saves:
         if not self._continues(shapes, now):
             self._learn(self.current)
             self.current = Save(began_at=now)
+        elif not any(name in self._was_open for name in written):
+            self.current.paused += now - self.current.changed_at
         if not self._has_read_catalog:
             self._read_catalog()
         self.current.forget_folders({folder for name in written for folder in folders_above(name)})
@@ -258,7 +261,9 @@ class Saves:
         return is_waiting and total(written.values()).keys() <= lacking.keys()
 
     def _learn(self, save: Save) -> None:
-        if save.files and not (save.cut or save.is_endless):
+        """One large save may take minutes too. Unlike many small ones, it spends that time writing."""
+        is_many_saves = save.is_endless and save.paused >= LONGEST_WAIT / 2
+        if save.files and not (save.cut or is_many_saves):
             self._usual.learn(save.shape)
 
     def _read_catalog(self) -> None:
@@ -267,13 +272,15 @@ class Saves:
         from_before = (name for name in self._unsent if self._settling.seen[name].preexisting)
         self._has_read_catalog = not any(map(self._is_due, from_before))
         by_author: dict[str, dict[str, int]] = {}
-        for record in self._listed():
+        records = list(self._listed())
+        finished = _finishing_times(records)
+        for record in records:
             if record.life.partners:
                 put_newest(self._closed_patterns, template(record.name), None, MAX_PATTERNS)
             habit = self._habits.get(record.name)
             is_whole_folder = record.name.endswith("/") and record.name not in self._states
             if not (is_whole_folder or (habit and (habit.is_log or habit.is_restless))):
-                by_author.setdefault(record.origin, {})[record.name] = record.life.modified_ns
+                by_author.setdefault(record.origin, {})[record.name] = finished[record]
         # Our own come first. A new machine of a job learns what the shares of the others have in common.
         for authors in ([by_author.pop(self._node, {})], list(by_author.values())):
             saves = (names for times in authors for names in by_quiet_moments(times, self._settle))
@@ -526,6 +533,16 @@ def _within_limit(batch: Batch, now: float) -> list[Batch]:
 def _is_same(old: Signature | None, new: Signature) -> bool:
     """A further hard link, or another mode, changes only the ctime."""
     return old is not None and old.same_file(new)
+
+
+def _finishing_times(records: list[Record]) -> dict[Record, int]:
+    """Return for each file the time of the last one that left with it. Large files finish minutes apart."""
+    batches: dict[tuple[str, int] | Record, list[Record]] = {}
+    for record in records:
+        batch = (record.origin, record.life.published_at) if record.life.partners else record
+        batches.setdefault(batch, []).append(record)
+    last = ((max(file.life.modified_ns for file in files), files) for files in batches.values())
+    return {file: time for time, files in last for file in files}
 
 
 def by_quiet_moments(times: Mapping[str, int], settle: float) -> list[list[str]]:
