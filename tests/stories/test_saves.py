@@ -81,6 +81,18 @@ def test_peer_that_starts_while_its_program_saves_sends_no_part(program: str, do
     assert delivered(ending) == ["a/model@1", "a/rest@1", "a/state@1"]
 
 
+def test_cut_file_holds_the_files_of_its_save_from_before_the_start() -> None:
+    ending = play(f"""
+        {PEERS}
+        safety: 55
+        workload:
+          - checkpoints: {{{IN_PLACE}, at: 5.5, writing: 2, pause: 2.5}}
+          - kill: {{by: a, at: 11.5}}
+        faults: [{{crash: {{peer: a, at: 4, seconds: 4.5}}}}]
+    """)
+    assert delivered(ending) == []
+
+
 def test_cut_file_holds_the_unsent_save_whose_file_it_has_overwritten() -> None:
     ending = play(f"""
         {PEERS}

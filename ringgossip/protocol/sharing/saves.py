@@ -211,10 +211,8 @@ class Saves:
         self.current.files |= shapes
         self.current.cut -= shapes.keys()
         self.current.changed_at = now
-        for name in written:
-            self._take_over(self._unsent.get(name), goes_on=name in self._was_open)
-            self._unsent[name] = self.current
-        self._wait_with_recent(written)
+        self._take_over_recent(shapes)
+        self._unsent |= dict.fromkeys(written, self.current)
         # A file that is open in two scans is still being written, and not written again.
         self.current.rhythm.note({name: shapes[name] for name in written if name not in self._was_open}, now)
         if not self.current.sent and (repeated := self.current.rhythm.split(self._states)):
@@ -223,28 +221,25 @@ class Saves:
             self.current = Save(now, now, files={name: files[name] for name in files if name in self._states})
             self._unsent |= dict.fromkeys(self.current.files, self.current)
 
-    def _take_over(self, earlier: Save | None, *, goes_on: bool) -> None:
-        """The peer may have started in the middle of a save, whose finished files must not leave alone."""
-        if earlier is None or not earlier.is_preexisting:
-            return
-        earlier.is_preexisting = False
-        if goes_on:
-            unsent = {
-                name: shape for name, shape in earlier.files.items() if self._unsent.get(name) is earlier
-            }
-            self.current.files = unsent | self.current.files
-            self._unsent |= dict.fromkeys(unsent, self.current)
-
-    def _wait_with_recent(self, written: list[str]) -> None:
+    def _take_over_recent(self, written: Mapping[str, Shape]) -> None:
         """Let the files from just before the start leave with the current save, which they may be part of.
 
-        The peer may have started between two files, and their times do not show how long each was written.
+        The peer may have started in the middle of a save, and times do not show how long a file was written.
+        They are part of it unless the program has begun to write such files again.
         """
         modified = self._settling.modified
         since = max(map(modified, written), default=math.inf) - LONGEST_WAIT * 1e9
-        for name, save in self._unsent.items():
-            if save.is_preexisting and modified(name) > since:
-                save.is_preexisting = False
+        begun = total(shape for name, shape in written.items() if name not in self._was_open)
+        recent = (
+            save for name, save in self._unsent.items() if save.is_preexisting and modified(name) > since
+        )
+        for save in list(dict.fromkeys(recent))[::-1]:
+            save.is_preexisting = False
+            unsent = {name: shape for name, shape in save.files.items() if self._unsent.get(name) is save}
+            if begun.keys().isdisjoint(save.shape):
+                self.current.files = unsent | self.current.files
+                self._unsent |= dict.fromkeys(unsent, self.current)
+                begun += save.shape
 
     def _continues(self, written: Mapping[str, Shape], now: float) -> bool:
         """After a pause, a save goes on if it waits for just these files, or if files are only deleted."""
