@@ -8,6 +8,7 @@ from cores import core, drain, holders, publish_with, request, world_of
 from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.content.record import EPOCH, ArtifactKey
 from ringgossip.errors import OperationFailed
+from ringgossip.filters import Filter
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
@@ -61,9 +62,10 @@ def test_offload_refuses_a_file_that_is_not_the_published_version():
 
 
 @pytest.mark.slow
-def test_earlier_epoch_is_copied_up_to_copies_and_to_a_late_collector_only():
+@pytest.mark.parametrize("wanting", [{}, {"want": (), "want_filters": (Filter("games", "*"),)}])
+def test_earlier_epoch_is_copied_up_to_copies_and_to_a_late_collector_only(wanting):
     twice = replace(TAKES, copies=2)
-    world = cluster(twice, twice, twice, twice, replace(twice, collects=True))
+    world = cluster(twice, twice, twice, twice, replace(twice, collects=True, **wanting))
     for late in (2, 3, 4):
         world.crash(late)
     world.run(90.0)

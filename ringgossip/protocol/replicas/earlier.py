@@ -26,7 +26,7 @@ from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.wanting import rendezvous, selects, wanted_kinds
+from ringgossip.protocol.policy.wanting import rendezvous, selects
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -197,7 +197,7 @@ class EarlierVersions:
         for node in self._receivers(record, newest, now):
             answers = self._answers.setdefault(entry_of(record), _Answers())
             is_needed = len(places) < self._wanted(record) and node.place not in places
-            might_collect = _is_database(record) and record.kind in wanted_kinds(node)
+            might_collect = _is_database(record) and selects(node, record)
             if is_needed:
                 places[node.place] = None
             elif not might_collect or (node.peer, False) in answers.declined:
