@@ -430,3 +430,7 @@ def test_version_that_is_lost_with_its_author_gives_way_to_the_one_before() -> N
     """)
     assert "VersionLost" in ending.run.history.seen
     assert ending.held("b") == ["a/file@1"]
+
+
+def test_version_that_arrives_after_an_eviction_stays_behind_a_later_predecessor() -> None:
+    assert run_seed(drawn(42121), 42121).passed

@@ -226,15 +226,20 @@ class Versions:
 
     def finalising(self, record: Record) -> Finalise:
         """Return the effect that makes a complete download visible, or stores it as a predecessor."""
-        is_late = self._is_late_predecessor(record, self._visible.get(record.key))
-        return Finalise(record, self.keeps_visible(record), is_late)
+        return Finalise(record, self.keeps_visible(record), self._is_late_predecessor(record))
 
-    def _is_late_predecessor(self, record: Record, visible: Record | None) -> bool:
-        """Return whether a version arrives after a newer one, and must still be kept as a predecessor."""
-        if visible is None or visible.sequence <= record.sequence:
+    def _is_late_predecessor(self, record: Record) -> bool:
+        """Return whether a version arrives after a newer one, and must still be kept as a predecessor.
+
+        The newer one may be a predecessor itself, if the visible version has been evicted.
+        """
+        newest = self._visible.get(record.key) or max(
+            self.predecessors_of(record.key), key=lambda held: held.sequence, default=None
+        )
+        if newest is None or newest.sequence <= record.sequence:
             return False
-        was_overtaken = descent(record, visible).is_separate and record not in self._leases
-        return was_overtaken or is_overtaken(record, visible) or record in self._inventory.as_predecessors
+        was_overtaken = descent(record, newest).is_separate and record not in self._leases
+        return was_overtaken or is_overtaken(record, newest) or record in self._inventory.as_predecessors
 
     def retain(self, record: Record) -> None:
         """Keep a version until `release`, even if it is superseded."""
@@ -374,9 +379,10 @@ class Versions:
         self._inventory.add(record)
         if before == record:
             return None
-        if before is not None and before.sequence > record.sequence:
+        is_late = self._is_late_predecessor(record)
+        if is_late or (before is not None and before.sequence > record.sequence):
             # It was fetched on request, or finished after a newer one: it is already superseded.
-            self._add_older(record, self._is_late_predecessor(record, before), now)
+            self._add_older(record, is_late, now)
             return None
         self._visible[record.key] = record
         self._remove_older(record)
