@@ -102,14 +102,17 @@ class History:
                 item.rule_expires_at = end if may_extend and is_in_time else min(end, item.rule_expires_at)
 
     def apply_mirror(self, machine: str, present: set[str], deleted_deliveries: set[str]) -> None:
-        """Note that a checkpoint may end once its author's folder lacks it, and has a higher one.
+        """Note that a checkpoint may end once its author's folder lacks it, and has a higher or later one.
 
         So may one that a trainer has taken over from a lost author, and then rotated away.
         """
         highest = max(map(number, present), default=0)
+        saved = (item for name in present if number(name) for item in self.named(name, machine).values())
+        latest = max((item.saved_at for item in saved if item.is_finished), default=-math.inf)
         for label, item in self.items.items():
             names = {name for where, name in item.names if where == machine or label in deleted_deliveries}
-            if not names & present and any(0 < number(name) < highest for name in names):
+            steps = [step for step in map(number, names) if step]
+            if steps and not names & present and (min(steps) < highest or item.saved_at < latest):
                 item.is_rotated = True
 
     def vouch(self, command: str, machine: str, labels: Iterable[str]) -> None:

@@ -136,8 +136,10 @@ class Oracle:
         """Yield what is wrong, or not right yet, after the last step."""
         yield from self._lost()
         for path in self._history.results:
-            # If the author adds a file of the same name, the reader's is moved beside the folder.
-            if not (path.exists() or any(path.parents[1].glob(f"*{path.parent.name}.{path.name}*"))):
+            # If the author adds a file of the same name, the reader's is moved beside the folder. And a
+            # trainer's own folder is set aside as a whole.
+            backups = (f"*{path.parent.name}.{path.name}*", f".*{path.parent.name}.*/{path.name}")
+            if not (path.exists() or any(any(path.parents[1].glob(backup)) for backup in backups)):
                 yield Finding("a reader's file is gone", "", path.parent.name, str(path))
         for machine in self.living:
             for check in (
