@@ -13,6 +13,7 @@ and the rest of the room goes to the largest files, which arrive last. Following
 
 The name of a file in the record's own folder is only its last component. Any other name is written whole,
 with a backslash before it and in place of each slash. No name contains one, so 0.6.0 ignores such a partner.
+An empty file is named like that too, because 0.6.0 cannot receive it, and would wait for it.
 """
 
 import re
@@ -63,8 +64,8 @@ def _largest(files: Iterable[SavedFile]) -> list[SavedFile]:
 
 def _pack(own_name: str, files: Iterable[SavedFile]) -> bytes:
     packed = b""
-    for name, root, _ in dict.fromkeys(files):
-        is_beside = dirname(name) == dirname(own_name) and not name.endswith("/")
+    for name, root, size in dict.fromkeys(files):
+        is_beside = dirname(name) == dirname(own_name) and not name.endswith("/") and size > 0
         text = basename(name) if is_beside else _WHOLE_NAME + name.replace("/", _WHOLE_NAME)
         partner = root[:_ROOT_BYTES] + text.encode() + b"/"
         if name != own_name and len(packed) + len(partner) <= _MAX_BYTES:

@@ -47,6 +47,11 @@ def test_partner_in_the_same_folder_has_the_form_of_0_6():
     assert first.life.partners == second.root[:4] + b"optimizer/"
 
 
+def test_empty_partner_has_the_form_that_0_6_ignores():
+    partners = pack_save([SavedFile("last/model", b"root", 1), SavedFile("last/done", b"none", 0)])
+    assert partners["last/model"] == b"none\\last\\done/"
+
+
 @pytest.mark.parametrize("missing", [1, 2500, 4999])
 def test_save_of_thousands_of_files_waits_for_any_one(missing):
     files = save(1, *(f"part-{number}" for number in range(5000)))
