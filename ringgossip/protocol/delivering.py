@@ -81,7 +81,8 @@ class Planner:
         self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
         # Renamed files that await their new name: by root, and games by author.
         self._old_names: dict[str, dict[Slot, None]] = {}
-        self._contested: dict[Slot, list[str]] = {}  # the authors of slots that have several
+        # The slots with several authors: their records, and the version that counted at the last check.
+        self._contested: dict[Slot, tuple[list[Record], Record | None]] = {}
         self._living: dict[str, bool] = {}  # of those authors, at the last check
 
     # --- queries ----------------------------------------------------------------------------------
@@ -183,15 +184,15 @@ class Planner:
         return [record.key for record in records] + [entry.key for entry in entries if not entry.subject]
 
     def check_authors(self, now: float) -> None:
-        """Mark the contested slots of which an author has left or returned, and saves that may go on."""
-        authors = {author for authors in self._contested.values() for author in authors}
+        """Mark the contested slots of which an author or a version has come or gone, and waiting saves."""
+        authors = {rival.origin for rivals, _ in self._contested.values() for rival in rivals}
         living = {author: self.query.is_living(author, now) for author in authors}
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
         self._saves.check_all(now)
         self.may_have_older |= dict.fromkeys(self._saves.to_search(now))
-        for slot, rivals in self._contested.items():
-            if not changed.isdisjoint(rivals):
+        for slot, (rivals, counting) in self._contested.items():
+            if any(rival.origin in changed for rival in rivals) or self.query.counting_of(rivals) != counting:
                 self.mark(slot)
 
     # --- one slot ---------------------------------------------------------------------------------
@@ -374,7 +375,7 @@ class Planner:
         self._mark_checksums(slot, before)
         if len(rivals := self.query.rivals(slot)) < 2:
             return
-        self._contested[slot] = [record.origin for record in rivals]
+        self._contested[slot] = rivals, self.query.counting_of(rivals)
         shown = self.users.get(slot.path) or self.entry(slot)
         lacking = {rival.origin for rival in rivals if not self.has(slot, rival.root.hex())}
         if shown is None:

@@ -2,7 +2,8 @@
 
 A folder gets the newest save that this node has in full (`content/saves.py`), in one batch and in the order
 of writing. Files that the folder does not deliver or want are not waited for. If part of the newest save was
-lost with its author, the last whole one is fetched from the previous versions that others keep.
+lost with its author, the last whole one is fetched from the previous versions that others keep. If that was
+the author's first save, the last whole one is that of the trainer before it.
 
 Several renames are not atomic, and shards of two saves load together without any error. So a shard index is
 removed during the batch, and delivered after it.
@@ -170,9 +171,16 @@ class SaveDeliveries:
             return Decision(newest, self._swap(slot, newest, versions))
         waited = now - since
         is_torn = versions.newest.choose(newest.name) is None
+        is_searched = is_torn and waited >= _BEHIND_SECONDS
         if (obstacle := versions.obstacle(newest)) is not None:
             is_torn |= obstacle.is_final
             note = f"waits, because {obstacle.why}" if waited >= _BEHIND_SECONDS else ""
+        elif is_searched and (earlier := self._of_earlier_trainer(slot, newest, now)) is not None:
+            note = "waits for other files of its newest save, which no living node has"
+            theirs = self._versions(earlier, now)
+            record = (
+                earlier if self._query.holds(earlier) and theirs.has_partners(earlier, theirs.here) else None
+            )
         elif (
             self._gives_up(slot, newest, waited, now)
             if is_torn
@@ -188,7 +196,8 @@ class SaveDeliveries:
             return Decision(None, note=note, is_torn=is_torn)
         if entry is not None and is_older(record, entry):
             return Decision(None, note=note, is_torn=is_torn)
-        return Decision(record, self._swap(slot, record, versions), note, is_torn)
+        swap = self._swap(slot, record, versions) if record.key == newest.key else Swap()
+        return Decision(record, swap, note, is_torn)
 
     def _is_still_ahead(self, slot: Slot, newest: Record, versions: FolderVersions) -> bool:
         """Return whether a file that has gone ahead is still without a partner."""
@@ -239,6 +248,20 @@ class SaveDeliveries:
         steps = dict.fromkeys(filter(None, map(self._query.steps.of, save)))
         others = (file for step in steps for file in step.saved if file.origin != record.origin)
         return save + [file for file in others if self._query.holds(file) and not self._query.is_ours(file)]
+
+    def _of_earlier_trainer(self, slot: Slot, newest: Record, now: float) -> Record | None:
+        """Return the version that counted before a lost author's, unless that author has a whole save."""
+        versions = self._versions(newest, now)
+        if self._query.is_living(newest.origin, now) or versions.obtainable.choose(newest.name):
+            return None
+        entry = self._folder.entry(slot)
+        if entry is not None and entry.key == newest.key:
+            return None
+        earlier = self._query.counting_of([old for old in self._query.rivals(slot) if is_older(old, newest)])
+        if earlier is None:
+            return None
+        theirs = self._versions(earlier, now)
+        return earlier if theirs.has_partners(earlier, theirs.obtainable) else None
 
     def _gives_up(self, slot: Slot, newest: Record, waited: float, now: float) -> bool:
         """Return whether a file of a torn save goes ahead."""

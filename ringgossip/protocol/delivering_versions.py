@@ -70,6 +70,10 @@ class FolderVersions:
         known = (self._query.record(self._like._replace(name=name)) for name in self.partners(record))
         return any(other is None or other.life.published_at < record.life.saved_at for other in known)
 
+    def has_partners(self, record: Record, among: WholeSaves) -> bool:
+        """Return whether a choice has the files that a version waits for, even if a rival has its path."""
+        return all(map(among.choose, filter(self.is_needed, self.partners(record))))
+
     def is_needed(self, name: str) -> bool:
         """Return whether other files wait for this one. Its record may be still to come."""
         key = self._like._replace(name=name)
