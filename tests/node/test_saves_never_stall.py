@@ -315,6 +315,18 @@ async def test_save_stays_whole_if_the_peer_restarts_in_the_middle_of_it(run: Ru
 
 
 @on_peers()
+async def test_cut_file_holds_its_save_if_the_peer_was_lost_while_it_was_written_for_long(run: Run) -> None:
+    await teach(run)
+    await run.a.stop()
+    await write(run.folder, "left", b"2 ")
+    await trio.sleep(8)
+    await write(run.folder, "right", b"")
+    await run.nursery.start(run.a.run)
+    await trio.sleep(80)
+    assert steps(run) == [1, 1]
+
+
+@on_peers()
 async def test_rollback_of_a_save_brings_back_all_its_files(run: Run) -> None:
     await teach(run, 2)
     await run.a.peer.rollback("models", "left", to=1, save=True)
@@ -387,3 +399,29 @@ async def lose_half_a_save(trainer: Machine, holder: Machine, newcomer: Machine)
     await trio.sleep(60)
     held = holder.peer.monitor._engine.core.query.held()
     assert {(record.name, record.sequence) for record in held} == {("left", 1), ("left", 2), ("right", 1)}
+
+
+TRAINER = {"share": [MODELS | {"mirror": True}], "deliver": [MODELS]}
+
+
+@pytest.mark.parametrize("names", [PAIR, ("which", "step-{}")], ids=["overwritten", "with a pointer"])
+def test_newcomer_gets_the_last_whole_save_if_the_next_trainer_lost_half_of_its_first(tmp_path, names):
+    @on(a=TRAINER, b=TRAINER | {"bandwidth": SLOW}, c={"deliver": [MODELS]}, d={"deliver": [MODELS]})
+    async def story(start: Start, a, b, c, d) -> None:
+        await d.stop()
+        for trainer, step, size in ((a, 1, 10), (a, 2, 10), (b, 3, 9_000_000)):
+            for name, content in zip(names, (b"", Random(step).randbytes(size))):
+                await write(trainer.work / "models", name.format(step), b"%d " % step + content)
+            await trio.sleep(20)
+            if step > 1:
+                await trainer.stop()
+        await trio.sleep(30)
+        await start(d)
+        await trio.sleep(40)
+        for _ in range(2):
+            for reader in (c, d):
+                paths = (reader.work / "models" / name.format(2) for name in names)
+                assert [path.read_bytes()[:1] for path in paths] == [b"2", b"2"]
+            await trio.sleep(90)
+
+    story(tmp_path)

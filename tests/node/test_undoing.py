@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.test_mirror_companions import write
 from tests.search.quiet import until_quiet
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -53,3 +54,34 @@ async def test_ended_checkpoint_is_not_delivered_again_when_the_user_ends_its_su
     await restart_player(run)
     assert not run.delivered()
     assert [path.name for path in run.b.disk.rglob("step-*")] == ["step-1"]
+
+
+async def rotate(run: Run, name: str, steps: range) -> None:
+    for step in steps:
+        await run.save(name.format(step), delete=name.format(step - 1) if step > steps[0] else "")
+
+
+@on_peers()
+async def test_what_was_deleted_while_the_peer_was_down_outlasts_later_rotations(run: Run) -> None:
+    await run.save("step-9000")
+    await run.a.stop()
+    (run.folder / "step-9000").unlink()
+    await run.nursery.start(run.a.run)
+    await rotate(run, "step-{}", range(1, 5))
+    assert run.delivered() == {"step-4"}
+    await run.a.peer.rollback("models", "step-9000", to=1)
+    await until_quiet(REST)
+    assert run.delivered() == {"step-4", "step-9000"}
+
+
+@on_peers()
+async def test_what_a_killed_save_has_deleted_outlasts_the_rotations_of_another_model(run: Run) -> None:
+    await run.save("2p-step-8")
+    await run.save("4p-step-1")
+    (run.folder / "2p-step-8").unlink()
+    await write(run.folder, "2p-step-9", b"PK\x03\x04 cut")
+    await trio.sleep(20)
+    await rotate(run, "4p-step-{}", range(2, 7))
+    await run.a.peer.rollback("models", "2p-step-8", to=1)
+    await until_quiet(REST)
+    assert "2p-step-8" in run.delivered()

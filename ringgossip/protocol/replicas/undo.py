@@ -6,8 +6,8 @@ such a step as `Life.undoable`, and each holder then keeps what it had before:
 - the *previous version* of the name (`Claim.UNDO`);
 - the version that an older file replaced, and the last before each of the author's latest starts
   (`protocol/catalog/going_back.py`);
-- the last save that the mirror ended in each series. What the user has deleted outside a save is a series of
-  its own. Expiry *sets it aside* instead of removing it.
+- the last save that the mirror ended in each series. What no whole save has deleted is a series of its
+  own. Expiry *sets it aside* instead of removing it.
 
 These copies serve `versions`, `wait --version` and `rollback`. They go a week after the step, or when the
 disk, a quota or `keep:` needs their room. A disk that refuses games with or without them gains nothing by

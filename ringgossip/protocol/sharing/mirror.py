@@ -297,7 +297,7 @@ class Mirror:
             self._note_use(verdict, now)
             if _is_named(verdict.records, pointers):
                 self._hold(verdict, _NAMED, now)
-            elif self._may_end(verdict, now) and not self._may_be_a_mistake(settling, verdict):
+            elif self._may_end(settling, verdict, now) and not self._may_be_a_mistake(settling, verdict):
                 ends |= {record: self._end(settling, record, verdict) for record in verdict.records}
             elif verdict.standing is Standing.REPLACED:
                 if self._may_be_a_mistake(settling, verdict):
@@ -370,9 +370,21 @@ class Mirror:
         partners = pack_successors(record.name, map(SavedFile.of, verdict.successors[:MAX_NAMED]))
         return Life(expired=True, series=series, parts=record.life.parts, partners=partners)
 
+    def _unsent_of_save(self, settling: Settling, record: Record) -> list[Seen]:
+        """Return the files of the save that has deleted a name which have not left, and are still of it."""
+        save = self._deleted[record.name].save
+        if save is None or save.is_endless:
+            return []
+        present = ((name, settling.seen[name]) for name in save.files if name in settling.seen)
+        unsent = (seen for name, seen in present if self._finished(settling, name) is None)
+        return [seen for seen in unsent if seen.since <= save.changed_at]
+
     def _is_outside_a_save(self, settling: Settling, record: Record, verdict: Verdict) -> bool:
+        """Return whether we saw no whole save delete a name. We may have been down, or the save killed."""
         deletion = self._deleted[record.name]
-        if deletion.save is None or deletion.save.files or deletion.save.sent:
+        if deletion.save is None or self._unsent_of_save(settling, record):
+            return True
+        if deletion.save.files or deletion.save.sent:
             return False
         found = (
             settling.seen[new.name].first_found for new in verdict.successors[:1] if new.name in settling.seen
@@ -453,7 +465,11 @@ class Mirror:
     def _deleted_at(self, verdict: Verdict) -> float:
         return max(self._deleted[record.name].at for record in verdict.records)
 
-    def _may_end(self, verdict: Verdict, now: float) -> bool:
+    def _may_end(self, settling: Settling, verdict: Verdict, now: float) -> bool:
+        # A program that deletes first may yet be killed. Holders then keep what it has deleted for longer.
+        unsent = self._unsent_of_save(settling, verdict.records[0])
+        if any(now < seen.since + LONGEST_WAIT for seen in unsent):
+            return False
         if verdict.standing is Standing.REPLACED and self._is_rotation(verdict):
             return True
         if now < self._deleted_at(verdict) + GRACE:

@@ -297,14 +297,25 @@ class Saves:
             return
         self._read_catalog()
         self._has_read_catalog = False  # It may be incomplete so soon.
-        for together in by_quiet_moments(
-            {name: self._settling.modified(name) for name in names}, self._settle
-        ):
+        for together in self._saves_among(names):
             files = {
                 name: shape_of(self._marks.paths_of(name)) for name in together if seen[name].done is None
             }
             sent = {name: Shape() for name in together if name not in files}  # by the last run of the peer
             self._unsent |= dict.fromkeys(files, Save(files=files, sent=sent, is_preexisting=True))
+
+    def _saves_among(self, names: list[str]) -> list[list[str]]:
+        """A time shows when a file was finished, so a gap may be the writing of a usual file."""
+        saves: list[list[str]] = []
+        for later in by_quiet_moments({name: self._settling.modified(name) for name in names}, self._settle):
+            shape = shape_of(self._paths(saves[-1] if saves else ()))
+            lacking = (self._usual.beside(shape) - shape).keys()
+            patterns = shape_of(self._paths(later)).keys()
+            if patterns & lacking and patterns & shape.keys() <= lacking:
+                saves[-1] += later
+            else:
+                saves.append(later)
+        return saves
 
     # --- rule 2: when it leaves -------------------------------------------------------------------
 
