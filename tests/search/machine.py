@@ -78,7 +78,10 @@ class Machine:
         self.data, self.work, self.inbox = (self.disk / name for name in ("data", "work", "in"))
         if any(rule.get("folder") == "work" for rule in self.settings.get("deliver", ())):
             self.inbox = self.work
-        self.is_mirror = any(entry.get("mirror") for entry in self.settings.get("share", ()))
+        # An entry with `after:` has only the pointer, and says nothing about the checkpoints.
+        self.is_mirror = any(
+            entry.get("mirror") for entry in self.settings.get("share", ()) if "after" not in entry
+        )
         self.programs = Programs(self.name, self.work, history)
         self.peer: Peer | None = None
         self.jobs = Jobs(random)

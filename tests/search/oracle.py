@@ -123,8 +123,18 @@ class Oracle:
                 yield Finding("pointer without its target", machine.name, data.decode())
             if path.name == POINTER and self._shares_with("after") == SERIES and not machine.taken:
                 for target in data.decode().split()[1:]:
-                    if _rule(machine, "models", target) and not any(machine.inbox.rglob(target)):
+                    is_missing = _rule(machine, "models", target) and not any(machine.inbox.rglob(target))
+                    if is_missing and not self._was_deleted_unpublished(target):
                         yield Finding("pointer without its target", machine.name, target)
+
+    def _was_deleted_unpublished(self, name: str) -> bool:
+        """Return whether a model existed too briefly to be sent. Its pointer dangles for its author too."""
+        if any((machine.work / "models" / name).exists() for machine in self._machines):
+            return False
+        peers = (machine.peer for machine in self._machines if machine.peer is not None)
+        return all(
+            name != known.name.removesuffix("/") for peer in peers for known in peer.artifacts(unlisted=True)
+        )
 
     def _shares_with(self, key: str) -> object:
         entries = (entry for machine in self._machines for entry in machine.settings.get("share", ()))
