@@ -298,3 +298,28 @@ def test_keys_that_are_unpacked_after_a_first_start_count_as_a_restore(tmp_path,
         assert {*await everything(a)} == {*await everything(b)} == {"step-1", *own}
 
     story(tmp_path)
+
+
+@on(a={"share": [MODELS | {"mirror": True}]}, b={"deliver": [MODELS]})
+async def test_steps_that_a_restored_trainer_saves_again_while_alone_arrive(start: Start, a, b) -> None:
+    async def train(steps: range, run: str) -> None:
+        for step in steps:
+            await save(a, f"models/step-{step}", text=f"step {step} of the {run} run")
+            (a.work / f"models/step-{step - 1}").unlink(missing_ok=True)
+            await trio.sleep(15)
+
+    await train(range(1, 2), "first")
+    await a.stop(cleanly=True)
+    backup = shutil.copytree(a.disk, a.disk.with_suffix(".backup"))
+    await start(a)
+    await train(range(2, 5), "first")
+    await b.stop()
+    await a.stop()
+    shutil.rmtree(a.disk)
+    backup.rename(a.disk)
+    await start(a)
+    await train(range(2, 4), "second")
+    a.jobs.extra_delay = 1.5  # It learns that the first run has ended step 3, and takes long to sign anew.
+    await start(b)
+    await trio.sleep(60)
+    assert content(b.work / "models/step-3") == b"step 3 of the second run"

@@ -246,6 +246,15 @@ class Authorship:
         """Return whether a record of this artifact is being written."""
         return key in self._queues
 
+    def is_signing_content_of(self, record: Record) -> bool:
+        """Return whether the version that is being written will take over the copy of this one.
+
+        A restored trainer saves step 4 again, and then learns that its lost run has ended that name.
+        """
+        queue = self._queues.get(record.key)
+        next_ = queue.writing[1] if queue is not None and queue.writing is not None else None
+        return next_ is not None and next_.root == record.root and not next_.withdrawn
+
     def withdraw(self, ticket: int, key: ArtifactKey, now: float, end: Life = NO_LIFE) -> Out:
         """Publish a withdrawal of one of our artifacts. A later publication starts a new history.
 

@@ -340,6 +340,7 @@ class Machines:
             needs_successor=lambda key: self.extraction.needs_successor(key),
             is_set_aside=lambda key: self.undo.is_set_aside(key),
             is_undelivered=lambda record: self.needs.is_needed(record),
+            is_being_signed=lambda record: self.authorship.is_signing_content_of(record),
         )
         self.undo: Undo = Undo(context, guard=self.guard, keep=self.keep)
         self.expiry = Expiry(

@@ -55,7 +55,7 @@ TEXTS: Final = {
     Claim.LAST_OF_SERIES: "it is the newest checkpoint of its series on this node",
     Claim.SIDECARS: "the file of these sidecars is still here",
     Claim.PLEDGED: "another node relies on this copy for a few minutes",
-    Claim.PULLED: "it is being sent to another node or the bucket, or read for an extract",
+    Claim.PULLED: "it is being sent to another node or the bucket, read for an extract, or signed again",
     Claim.LEASED: "a program requested this very version in the last minutes",
     Claim.UNDELIVERED: "`deliver:` still needs it",
     Claim.UNCOLLECTED: "the collector has yet to read it",

@@ -85,6 +85,7 @@ class Guard:
         needs_successor: Callable[[ArtifactKey], bool],
         is_set_aside: Callable[[ArtifactKey], bool],
         is_undelivered: Callable[[Record], bool],
+        is_being_signed: Callable[[Record], bool],
     ) -> None:
         self._name = context.name
         self._catalog = context.catalog
@@ -98,6 +99,7 @@ class Guard:
         self._needs_successor = needs_successor
         self._is_set_aside = is_set_aside
         self._is_undelivered = is_undelivered
+        self._is_being_signed = is_being_signed
         self._pledges: dict[bytes, float] = {}  # entry -> when our pledge expires, earliest first
         self._collected: dict[Record, None] = {}  # databases that the local collector has read
 
@@ -137,7 +139,7 @@ class Guard:
             (Claim.LAST_OF_SERIES, self._last_checkpoints.is_last_of_series(record)),
             (Claim.SIDECARS, self._describes_held_file(record)),
             (Claim.PLEDGED, self._pledges.get(entry_of(record), now) > now),
-            (Claim.PULLED, self._versions.is_pulled(record)),
+            (Claim.PULLED, self._versions.is_pulled(record) or self._is_being_signed(record)),
             (Claim.UNDELIVERED, self._awaits_delivery(record)),
             (Claim.UNCOLLECTED, self._awaits_collector(record)),
             (Claim.UNCOMPARED, is_visible and self._needs_successor(record.key)),
