@@ -100,8 +100,10 @@ class SaveHistory:
         """Note that the peer signs a content. In a folder that is never quiet, it may go on its own."""
         is_overdue = is_draining or now >= self._period_began + _LONGEST_WAIT
         is_quiet = now >= self._changed_at + _SETTLE_SECONDS + _SCAN_SECONDS
-        if root in self.contents and is_overdue and not (is_quiet or self._knows_usual):
-            self.contents[root].save = [self.contents[root]]
+        if (file := self.contents.get(root)) is None or is_quiet or not is_overdue:
+            return
+        if not self._knows_usual or "{word}" in file.role:  # Random names are never usual.
+            file.save = [file]
 
     def may_be_held(self, file: Written) -> bool:
         """Return whether no quiet moment separates a file from one that is still cut."""
