@@ -63,6 +63,8 @@ class History:
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte
         self.handled: set[str] = set()  # the names that a user has withdrawn, pinned or offloaded
         self.results: set[Path] = set()  # the files that readers have added, and not deleted
+        # What a killed save has deleted, or a peer has missed at its start. Rule 6 keeps all of it.
+        self.deleted_outside_a_save: set[str] = set()
         self.stopped_at: dict[str, float] = {}  # by node; infinite while its peer runs
         self.findings: list[Finding] = []
         self.reached: Counter[str] = Counter()

@@ -181,6 +181,11 @@ class Machine:
                     self.peer, self.node = peer, peer.name
                     self._history.stopped_at[self.node] = math.inf
                     self.started_at = trio.current_time()
+                    listed = {
+                        known.name.partition("/")[0] for known in peer.artifacts("models", origin=peer.name)
+                    }
+                    present = {path.name for path in (self.work / "models").iterdir()}
+                    self._history.deleted_outside_a_save |= listed - present
                     self.opened(peer)
                     task_status.started()
                     async with peer.listen(opening=True) as events:

@@ -320,8 +320,10 @@ class Oracle:
         }
         undoable = _set_aside(machine, known)
         for names in undoable.values():
-            if len(names) > 1:
-                yield Finding("more than one step is kept", machine.name, min(names), f"{len(names)} names")
+            if len(rotated := names - self._history.deleted_outside_a_save) > 1:
+                yield Finding(
+                    "more than one step is kept", machine.name, min(rotated), f"{len(rotated)} names"
+                )
             expired -= names
         if len(expired) > _MAX_EXPIRED:
             yield Finding("expired replicas stay", machine.name, min(expired), f"{len(expired)} of them")

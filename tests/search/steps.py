@@ -174,6 +174,8 @@ class Steps:
             if "size" in keys and not all(labels_in(old) & labels_in(one) for one in self._others(machine)):
                 self._reached["rotation outran the link"] += 1
             machine.rotated |= labels_in(old) & machine.programs.labels
+            if keys.get("how") in ACCIDENTS:
+                self._history.deleted_outside_a_save.add(old.name)
             self._delete(machine, old)
 
     async def play(self, machine: Machine, keys: Data) -> None:
