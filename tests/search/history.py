@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -82,6 +83,14 @@ class History:
             for label, item in self.items.items()
             if any(had == name and machine in (None, where) for where, had in item.names)
         }
+
+    def may_be_one_save(self, names: set[str]) -> bool:
+        """Return whether these checkpoints were all saved within the settle time of one moment."""
+        times = [[item.saved_at for item in self.named(name).values()] for name in names]
+        return len(names) < 2 or any(
+            all(any(0 <= at - first < _SETTLING for at in of_name) for of_name in times)
+            for first in chain.from_iterable(times)
+        )
 
     def overwrite(self, machine: str | None, name: str, but: Iterable[str] = ()) -> None:
         """Note that a name gets other content. That never ends a game."""

@@ -320,7 +320,7 @@ class Oracle:
         }
         undoable = _set_aside(machine, known)
         for names in undoable.values():
-            if len(rotated := names - self._history.deleted_outside_a_save) > 1:
+            if not self._history.may_be_one_save(rotated := names - self._history.deleted_outside_a_save):
                 yield Finding(
                     "more than one step is kept", machine.name, min(rotated), f"{len(rotated)} names"
                 )
