@@ -85,3 +85,11 @@ async def test_what_a_killed_save_has_deleted_outlasts_the_rotations_of_another_
     await run.a.peer.rollback("models", "2p-step-8", to=1)
     await until_quiet(REST)
     assert "2p-step-8" in run.delivered()
+
+
+@on_peers()
+async def test_file_that_is_cut_in_every_save_does_not_make_holders_keep_every_save(run: Run) -> None:
+    for step in range(1, 6):
+        await write(run.folder, f"broken-{step}", b"PK\x03\x04 cut")
+        await run.save(f"step-{step}", delete=f"step-{step - 1}" if step > 2 else "", rest=70)
+    assert [len(await run.a.peer.versions("models", f"step-{step}")) for step in (2, 3, 4)] == [0, 0, 1]

@@ -298,7 +298,8 @@ class Mirror:
             if _is_named(verdict.records, pointers):
                 self._hold(verdict, _NAMED, now)
             elif self._may_end(settling, verdict, now) and not self._may_be_a_mistake(settling, verdict):
-                ends |= {record: self._end(settling, record, verdict) for record in verdict.records}
+                is_rotation = not self._is_outside_a_save(settling, verdict)
+                ends |= {record: _end(record, verdict, is_rotation=is_rotation) for record in verdict.records}
             elif verdict.standing is Standing.REPLACED:
                 if self._may_be_a_mistake(settling, verdict):
                     self._hold(verdict, _NOT_OURS, now)
@@ -357,32 +358,21 @@ class Mirror:
             is_copied=self._is_copied(record),
         )
 
-    def _end(self, settling: Settling, record: Record, verdict: Verdict) -> Life:
-        """Holders keep the last deleted save of each series for `rollback` (`replicas/undo.py`)."""
-        if self._is_outside_a_save(settling, record, verdict):
-            series = series_id(record.kind, f"\0\0{record.name}")  # It may be a mistake, so it is kept.
-        elif verdict.is_by_pattern:
-            series = record.series or mirror_series(record.kind, record.name)
-        else:
-            top = record.name.removesuffix("/")
-            sibling = dirname(top) if dirname(top) == dirname(verdict.successors[0].name) else ""
-            series = mirror_series(record.kind, join(sibling, "\0"))  # Otherwise each name would be the last.
-        partners = pack_successors(record.name, map(SavedFile.of, verdict.successors[:MAX_NAMED]))
-        return Life(expired=True, series=series, parts=record.life.parts, partners=partners)
-
-    def _unsent_of_save(self, settling: Settling, record: Record) -> list[Seen]:
-        """Return the files of the save that has deleted a name which have not left, and are still of it."""
-        save = self._deleted[record.name].save
+    def _unsent_successors(self, settling: Settling, verdict: Verdict) -> list[Seen]:
+        """Return the files like the deleted ones that the same save has written, and has yet to send."""
+        save = self._deleted[verdict.records[0].name].save
         if save is None or save.is_endless:
             return []
-        present = ((name, settling.seen[name]) for name in save.files if name in settling.seen)
-        unsent = (seen for name, seen in present if self._finished(settling, name) is None)
-        return [seen for seen in unsent if seen.since <= save.changed_at]
+        patterns = {template(record.name) for record in verdict.records}
+        present = (name for name in save.files if name in settling.seen)
+        unsent = (name for name in present if self._finished(settling, name) is None)
+        alike = (settling.seen[name] for name in unsent if template(name) in patterns)
+        return [seen for seen in alike if seen.since <= save.changed_at]
 
-    def _is_outside_a_save(self, settling: Settling, record: Record, verdict: Verdict) -> bool:
-        """Return whether we saw no whole save delete a name. We may have been down, or the save killed."""
-        deletion = self._deleted[record.name]
-        if deletion.save is None or self._unsent_of_save(settling, record):
+    def _is_outside_a_save(self, settling: Settling, verdict: Verdict) -> bool:
+        """Return whether we saw no whole save delete these. We may have been down, or the save killed."""
+        deletion = self._deleted[verdict.records[0].name]
+        if deletion.save is None or self._unsent_successors(settling, verdict):
             return True
         if deletion.save.files or deletion.save.sent:
             return False
@@ -437,7 +427,7 @@ class Mirror:
         record = verdict.records[0]
         if record.origin == self._core.name:
             return False
-        return verdict.standing is not Standing.REPLACED or self._is_outside_a_save(settling, record, verdict)
+        return verdict.standing is not Standing.REPLACED or self._is_outside_a_save(settling, verdict)
 
     def _pointers_by_target(self, settling: Settling) -> dict[str, set[ArtifactKey]]:
         pointers: dict[str, set[ArtifactKey]] = {}
@@ -467,7 +457,7 @@ class Mirror:
 
     def _may_end(self, settling: Settling, verdict: Verdict, now: float) -> bool:
         # A program that deletes first may yet be killed. Holders then keep what it has deleted for longer.
-        unsent = self._unsent_of_save(settling, verdict.records[0])
+        unsent = self._unsent_successors(settling, verdict)
         if any(now < seen.since + LONGEST_WAIT for seen in unsent):
             return False
         if verdict.standing is Standing.REPLACED and self._is_rotation(verdict):
@@ -618,6 +608,20 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
     keys = {record.key for record in records}
     names = (name for record in records for name in (record.name, *folders_above(record.name)))
     return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
+
+
+def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:
+    """Holders keep the last deleted save of each series for `rollback` (`replicas/undo.py`)."""
+    if not is_rotation:
+        series = series_id(record.kind, f"\0\0{record.name}")  # It may be a mistake, so it is kept.
+    elif verdict.is_by_pattern:
+        series = record.series or mirror_series(record.kind, record.name)
+    else:
+        top = record.name.removesuffix("/")
+        sibling = dirname(top) if dirname(top) == dirname(verdict.successors[0].name) else ""
+        series = mirror_series(record.kind, join(sibling, "\0"))  # Otherwise each name would be the last.
+    partners = pack_successors(record.name, map(SavedFile.of, verdict.successors[:MAX_NAMED]))
+    return Life(expired=True, series=series, parts=record.life.parts, partners=partners)
 
 
 def _end_of_renamed(record: Record) -> Life:
