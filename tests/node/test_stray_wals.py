@@ -4,8 +4,7 @@ import os
 
 import pytest
 
-from ringgossip.node.sharing.held import Held
-from ringgossip.node.sharing.stray_wals import StrayWals
+from ringgossip.node.sharing.stray_wals import HeldWal, StrayWals
 
 
 @pytest.mark.linux
@@ -18,7 +17,7 @@ def test_only_a_commit_keeps_the_pair(tmp_path, written, mtime, is_read):
     def write(name, mtime):
         (tmp_path / name).write_bytes(b"pages")
         os.utime(tmp_path / name, (mtime, mtime))
-        return Held(tmp_path, tmp_path / name)
+        return HeldWal(tmp_path, tmp_path / name)
 
     main, strays = write("b", 10), StrayWals()
     strays.renamed(main, write("a-wal", 20), main.state())

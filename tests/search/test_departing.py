@@ -1,12 +1,17 @@
 """Files that leave their shared folder, or come back from a backup, on real peers in virtual time."""
 
 import os
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest import mock
 
+import pytest
 import trio
 
 from ringgossip.node.sharing.attempts import Attempts
+from ringgossip.node.sharing.departures import Departures
 from tests.search.files import labels_in
 from tests.search.machine import Machine
 from tests.search.test_delivering import MODELS, Start, on
@@ -24,6 +29,16 @@ def record(machine: Machine, path: Path, **keys: bool) -> set[str]:
     """Add games without letting a scan begin; return all games of the file."""
     machine.programs.recorders.record(path, {"games": 2, "wal": True, **keys})
     return labels_in(path)
+
+
+@contextmanager
+def following_database(path: Path, rotated: Path) -> Iterator[None]:
+    """Keep a new database open, whose WAL is newer than the rotated file."""
+    with closing(sqlite3.connect(path)) as following:
+        following.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(game_id)")
+        later = rotated.stat().st_mtime_ns + 10**9
+        os.utime(f"{path}-wal", ns=(later, later))
+        yield
 
 
 def open_files(folder: Path) -> list[str]:
@@ -141,3 +156,59 @@ async def test_newest_model_outlasts_a_restore_and_later_saves(start: Start, a: 
     await trio.sleep(5)
     assert (b.work / "models/model.pth").read_text() == 2000 * "C"
     assert not warnings(a, "model_went_back")
+
+
+@on(**PAIR)
+async def test_database_that_is_rotated_during_a_scan_does_not_get_the_next_wal(start: Start, a, b) -> None:
+    path, rotated = a.work / "games/s.db", a.work / "games/s-1.db"
+    hold = Departures._hold
+
+    def rotate_first(self: Departures, held: Path, kind: type):
+        if held.name != "s.db-wal" or rotated.exists():
+            return hold(self, held, kind)
+        path.rename(rotated)
+        with following_database(path, rotated):
+            return hold(self, held, kind)
+
+    record(a, path)
+    await trio.sleep(15)
+    await next_tick()
+    with mock.patch.object(Departures, "_hold", rotate_first):
+        games = record(a, path)
+        await trio.sleep(30)
+    assert labels_in(b.work / "games/a/s-1.db") == games
+
+
+@pytest.mark.parametrize("pause", [0, 3])
+def test_empty_wal_that_the_next_database_took_over_is_not_read(tmp_path, pause):
+    @on(**PAIR)
+    async def story(start: Start, a, b) -> None:
+        path, rotated = a.work / "games/s.db", a.work / "games/s-1.db"
+        games = record(a, path)
+        with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as reader:
+            reader.execute("SELECT * FROM games").fetchall()
+        await trio.sleep(15)
+        path.rename(rotated)
+        if pause:
+            await trio.sleep(pause)
+        with following_database(path, rotated):
+            pass
+        await trio.sleep(30)
+        assert labels_in(b.work / "games/a/s-1.db") == games
+
+    story(tmp_path)
+
+
+@on(**PAIR)
+async def test_wal_that_the_next_database_deleted_is_read_with_the_renamed_one(start: Start, a, b) -> None:
+    path, rotated = a.work / "games/s.db", a.work / "games/s-1.db"
+    record(a, path, connected=True)
+    await trio.sleep(15)
+    await next_tick()
+    games = record(a, path, connected=True)
+    path.rename(rotated)
+    Path(f"{path}-shm").unlink()
+    with following_database(path, rotated):
+        pass
+    await trio.sleep(30)
+    assert labels_in(b.work / "games/a/s-1.db") == games

@@ -17,7 +17,7 @@ from enum import Enum, auto
 from functools import partial
 from heapq import nlargest
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import trio
 
@@ -29,11 +29,13 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.node.sharing.attempts import Attempts
 from ringgossip.node.sharing.held import Held, inode_at
 from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.node.sharing.stray_wals import HeldWal
 from ringgossip.problems import Problem, problem
 
 _MAX_FILES: Final = 64  # Each takes up to two descriptors.
 _MAX_WARNINGS: Final = 20
 _WARNING_SECONDS: Final = 86400.0  # for a file that cannot come back
+_H = TypeVar("_H", bound=Held)
 
 
 @dataclass(slots=True)
@@ -43,7 +45,7 @@ class _File:
     inode: int
     signature: Signature
     main: Held | None
-    wal: Held | None
+    wal: HeldWal | None
     done: Signature | None = None  # `Seen.done`, from an attempt that still found the file
 
     def state(self) -> Signature:
@@ -120,9 +122,7 @@ class Departures:
         return files
 
     def _note_stray_wal(self, name: str, file: _File) -> None:
-        is_reused = inode_at(self._folder / name) is not None
-        newest = None if is_reused else self._hold(self._folder / f"{name}-wal")
-        if file.main is not None and (wal := newest or file.wal) is not None:
+        if file.main is not None and (wal := self._hold_wal(name, file.inode) or file.wal) is not None:
             self._attempts.stray_wals.renamed(file.main, wal, file.signature)
 
     def _follow(self, name: str, signature: Signature) -> None:
@@ -131,14 +131,26 @@ class Departures:
         if stat.S_ISREG(found.st_mode) and not self._is_delivered(name):
             inode = Signature.of(found).inode
             before = self._files.get(name)
-            main = before.main if before is not None and before.inode == inode else self._hold(path)
-            wal = self._attempts.stray_wals.by_name.get(name) or self._hold(Path(f"{path}-wal"))
-            file = _File(inode, signature, main, wal)
-            put_newest(self._files, name, file, _MAX_FILES)
+            known = before if before is not None and before.inode == inode else None
+            main = self._hold(path, Held) if known is None else known.main
+            wal = self._attempts.stray_wals.by_name.get(name) or self._hold_wal(name, inode)
+            if known is not None and inode_at(path) != inode:
+                wal = wal or known.wal  # It has left just now, perhaps while it was open.
+            if main is None or main.inode == inode:  # Otherwise the name was reused just now.
+                put_newest(self._files, name, _File(inode, signature, main, wal), _MAX_FILES)
 
-    def _hold(self, path: Path) -> Held | None:
+    def _hold_wal(self, name: str, inode: int) -> HeldWal | None:
+        """Hold the WAL of a name, unless it may belong to another database than `inode`.
+
+        A worker may rename its database and begin the next between any two of our calls. The next one exists
+        before its WAL does, so the name is checked after the WAL is held.
+        """
+        wal = self._hold(self._folder / f"{name}-wal", HeldWal)
+        return wal if inode_at(self._folder / name) in (inode, None) else None
+
+    def _hold(self, path: Path, kind: type[_H]) -> _H | None:
         with suppress(OSError, ArtifactRefused, AttributeError):  # Only Linux has `O_PATH`.
-            held = Held(self._folder, path)
+            held = kind(self._folder, path)
             return held if held.is_usable else None
         return None
 
@@ -175,8 +187,8 @@ class Departures:
             return departure._replace(obstacle="this disk or system cannot follow a file")
         location = file.main.location()
         departure = departure._replace(location=location)
-        if file.wal is None and inode_at(self._folder / name) is None:
-            file.wal = self._hold(self._folder / f"{name}-wal")  # It may have come after the last scan.
+        if file.wal is None:
+            file.wal = self._hold_wal(name, file.inode)  # It may have come after the last scan.
             departure = departure._replace(state=file.state())
         if file.wal is not None and _has_lost_wal(file.main, file.wal):
             return departure._replace(obstacle="it was separated from its -wal file")

@@ -4,26 +4,48 @@ Its writer goes on with the WAL of the old name, and does not checkpoint that wh
 of the old name deletes it. So this *stray* WAL is held, and read with the renamed file for as long as nothing
 else can have written to either.
 
-Source: SQLite, "How To Corrupt An SQLite Database File", on unlinking or renaming a database in use.
+An *empty* WAL is not deleted: the next database takes it over, and deletes it when it closes. Only the salts
+in its header show whose frames a WAL has, so a deleted one must have those that were seen while it was ours.
+
+Sources: SQLite, "How To Corrupt An SQLite Database File", on unlinking or renaming a database in use, and
+"Database File Format", on the WAL header.
 """
 
+import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.node.sharing.held import Held
 
 _MAX_PAIRS: Final = 16  # Each takes two descriptors, and may keep the space of a deleted WAL.
+_SALTS: Final = slice(16, 24)
+
+
+class HeldWal(Held):
+    """A WAL, with the salts that it had when no other database can have written to it."""
+
+    def __init__(self, top: Path, path: Path) -> None:
+        super().__init__(top, path)
+        self.own_salts = self.salts()
+        self.is_detached = False  # It was deleted with those salts, so only its own writer can reach it.
+
+    def salts(self) -> bytes:
+        """Return the salts that it has now; none if it is empty. SQLite has no lock on a WAL to drop."""
+        with suppress(OSError), open_fd(self.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC) as fd:
+            return os.pread(fd, _SALTS.stop, 0)[_SALTS]
+        return b""
 
 
 @dataclass(slots=True)
 class _Pair:
     main: Held
-    wal: Held
+    wal: HeldWal
     main_mtime: int  # at the last scan
 
 
@@ -32,9 +54,9 @@ class StrayWals:
 
     def __init__(self) -> None:
         self._pairs: dict[int, _Pair] = {}  # by the database's inode
-        self.by_name: dict[str, Held] = {}  # the WALs that are newer than their databases
+        self.by_name: dict[str, HeldWal] = {}  # the WALs that are newer than their databases
 
-    def renamed(self, main: Held, wal: Held, before: Signature) -> None:
+    def renamed(self, main: Held, wal: HeldWal, before: Signature) -> None:
         """Note the rename of a database, which the scan before had found as `before`. Blocks."""
         was_closed = wal.location() is None and not _is_ahead(wal, main)
         if not was_closed:
@@ -72,9 +94,24 @@ def _is_stray(pair: _Pair, database: Path) -> bool:
         return False  # A backup was copied over it.
     if _has_bytes(f"{database}-wal"):
         return False  # The WAL has followed, or a second writer has its own.
-    wal = pair.wal.location()
-    # Another database of the old name would take the WAL for its own.
-    return wal is None or not _has_bytes(str(wal).removesuffix("-wal"))
+    is_ours = _is_still_ours(pair.wal)
+    if not is_ours and _is_ahead(pair.wal, pair.main):
+        log.info("%s is published without the -wal file of its old name, which may be another's", database)
+    return is_ours
+
+
+def _is_still_ours(wal: HeldWal) -> bool:
+    """Return whether no other database can have written to a WAL, and note what shows that next time."""
+    if wal.is_detached:
+        return True
+    salts = wal.salts()
+    if (location := wal.location()) is not None:
+        if _has_bytes(str(location).removesuffix("-wal")):
+            return False  # Another database of the old name would take the WAL for its own.
+        wal.own_salts = salts
+        return True
+    wal.is_detached = bool(salts) and wal.own_salts == wal.salts()
+    return wal.is_detached
 
 
 def _is_ahead(wal: Held, main: Held) -> bool:
