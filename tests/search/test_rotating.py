@@ -6,6 +6,7 @@ from pathlib import Path
 from random import Random
 from unittest import mock
 
+import pytest
 import trio
 
 from ringgossip.content.record import ArtifactKey
@@ -155,3 +156,25 @@ async def test_rotated_file_waits_for_members_that_go_by_its_suffix(start: Start
         assert delivered(b) == sorted(a.programs.labels) and "upgrade them" in warnings(a)
     await trio.sleep(10)
     assert "<a:t:9>" in delivered(b)
+
+
+@pytest.mark.parametrize("how", ["truncating", "renaming"])
+@pytest.mark.parametrize("is_published", [False, True])
+def test_name_ends_although_it_was_rotated_before_its_version_was_signed(tmp_path, how, is_published):
+    @on(**PAIR)
+    async def story(start: Start, a, b) -> None:
+        if is_published:
+            await play(a)
+            await trio.sleep(10)
+        await b.stop()
+        await a.stop()
+        await start(a)  # It signs nothing while it waits for its seeds.
+        await play(a)
+        await trio.sleep(1)
+        await a.programs.rotate(await play(a), how)
+        await trio.sleep(3)
+        await start(b)
+        await trio.sleep(40)
+        assert delivered(b) == sorted(a.programs.labels)
+
+    story(tmp_path)

@@ -36,6 +36,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.renames import InodeRenames, has_earlier_files, likely_files
+from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.storage.published.sources import is_missing
 
 _POLL_INTERVAL: Final = 0.5
@@ -72,7 +73,7 @@ class RenamedGames:
     async def scanned(
         self,
         found: Mapping[str, Signature],
-        refused: Collection[str],
+        settling: Settling,
         workers: Workers,
         nursery: trio.Nursery,
     ) -> None:
@@ -85,9 +86,12 @@ class RenamedGames:
             self._is_first_scan = False
             await self._note_renames_before_start(found, inodes, workers)
         self._found = found
-        self._renames.scanned(found, inodes)
-        await self._follow_copies(found, refused, workers)
-        for old in sorted(self._renames.pending.keys() - self._following):
+        # A file may be rotated between its snapshot and the signing, which waits for seconds after a start.
+        # Only then is the last version of its old name known.
+        publishing = {name for name in settling.seen.keys() - found.keys() if settling.seen[name].busy}
+        self._renames.scanned(found, inodes, publishing)
+        await self._follow_copies(found, settling.refused, workers)
+        for old in sorted(self._renames.pending.keys() - self._following - publishing):
             self._following.add(old)
             nursery.start_soon(self._follow, old)
 

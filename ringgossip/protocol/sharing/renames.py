@@ -4,7 +4,7 @@ A rename keeps a file's size, mtime and inode. A published name that disappears 
 appears with those three was renamed. Any other disappearance is a deletion, which withdraws nothing.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Final
@@ -38,15 +38,18 @@ class Renames:
         """Note that a published name is gone. `links` are other names that the file had before."""
         self._old[name] = _OldName(signature.identity(), links)
 
-    def update(self, found: Mapping[str, Signature]) -> None:
-        """Follow each old name to its file in this scan, also through several renames."""
+    def update(self, found: Mapping[str, Signature], publishing: Container[str] = ()) -> None:
+        """Follow each old name to its file in this scan, also through several renames.
+
+        A name that is still `publishing` is not given up: its version may yet lead to a copy of its file.
+        """
         names: dict[tuple[int, int, int], list[str]] = {}
         for name, signature in found.items() if self._old else ():
             names.setdefault(signature.identity(), []).append(name)
         self.pending = {}
         for name, old in list(self._old.items()):
             current = next((new for new in names.get(old.identity, ()) if new not in old.links), None)
-            old.misses = old.misses + 1 if current is None else 0
+            old.misses = old.misses + 1 if current is None and name not in publishing else 0
             if self._is_back(old, found.get(name)) or old.misses > _MAX_MISSES:
                 del self._old[name]
             elif current is not None:
@@ -113,7 +116,9 @@ class InodeRenames(Renames):
             self._old[old] = _OldName(self._files[new].identity(), ())
             self.pending[old] = new
 
-    def scanned(self, names: Collection[str], inodes: Mapping[str, int]) -> None:
+    def scanned(
+        self, names: Collection[str], inodes: Mapping[str, int], publishing: Container[str] = ()
+    ) -> None:
         """Process a scan that found `names`. `inodes` has those that are new, or may have been replaced."""
         gone = [
             name
@@ -128,7 +133,7 @@ class InodeRenames(Renames):
             self.disappeared(name, file, links[file])
         for name, inode in inodes.items():
             self.had_inode(name, inode)
-        self.update(self._files)
+        self.update(self._files, publishing)
         for name in self._earlier.keys() - self._old.keys():
             if self._earlier[name]:
                 self.rule_out(name)  # Its last file was deleted.
