@@ -179,3 +179,17 @@ def test_author_keeps_unsent_games_only_well_below_its_limits(percent, keeps):
     record = node.sign("own.db", "games", by="here", deleted_games=1, deleted_since=1)
     assert node.m.clean_ups.persisting(record)[-1].keep_predecessor == keeps
     assert node.warns() != keeps
+
+
+@pytest.mark.parametrize(
+    ("step", "disk", "refusal"), [(1, ROOMY, "not_wanted"), (30, ROOMY, ""), (30, FULL, "disk")]
+)
+def test_collector_takes_another_holders_turn_only_if_it_missed_it_and_has_room(step, disk, refusal):
+    node = Holder(games=10)
+    versions = []
+    for _ in range(30 // step):
+        versions += [node.roll() for _ in range(step)]
+        node.receive(node.last)
+    node.m.rules.disk = disk
+    assert node.m.clean_ups.refusal(versions[14], node.last) == refusal
+    assert (node.m.clean_ups._database(node.last.key).not_kept is not None) == (refusal == "disk")

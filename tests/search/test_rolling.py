@@ -11,7 +11,7 @@ from tests.search.files import labels_in
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
 from tests.search.test_delivering import Start, on
-from tests.search.test_extracting import PAIR
+from tests.search.test_extracting import GAMES, PAIR
 
 
 @pytest.fixture(autouse=True)
@@ -153,3 +153,22 @@ async def test_deleted_rows_stay_although_they_name_no_game(start: Start, a, b) 
         writer.execute("DELETE FROM positions")
     await trio.sleep(60)
     assert kept(b) == 1
+
+
+TRIO = PAIR | {"c": {"deliver": [GAMES], "collect": {"enabled": True, "min_free_bytes": 0}}}
+
+
+@pytest.mark.parametrize("deleted", [2, 3], ids=["as many games", "fewer games"])
+def test_returning_collector_gets_the_deleted_games_that_another_holder_kept(tmp_path, deleted):
+    @on(**TRIO)
+    async def story(start: Start, a, b, c) -> None:
+        await c.stop()
+        await roll(a, 2 * deleted)
+        for _ in range(3):
+            await a.programs.save(a.work / "games/s.db", {"games": 2, "delete_games": deleted})
+            await until_quiet()
+        await start(c)
+        await trio.sleep(90)
+        assert labels_in(c.data / "replicas") == labels_in(b.data / "replicas") == a.programs.labels
+
+    story(tmp_path)

@@ -48,8 +48,9 @@ class _Obstacle(NamedTuple):
 
 _MISSED: Final = _Obstacle(
     "some were deleted before this node received them",
-    "wait for their author to send what it has kept; give it more room, or pause its clean-ups next time",
+    "set `collect: true` here to get those that other nodes kept; pause the clean-ups next time",
 )
+_OVER_QUOTA: Final = _Obstacle("another copy would exceed its quota", "raise `quota:`")
 
 
 class _Database:
@@ -122,6 +123,28 @@ class CleanUps:
         self._versions.keep_when_superseded(visible)
         return self._hand_over(visible)
 
+    def refusal(self, offered: Record, newest: Record) -> str:
+        """Return why a collector declines another holder's predecessor; empty if it does not.
+
+        Holders of a rolling window keep different versions for the same games. Only one that was away needs
+        those of the others, and new games come first here too.
+        """
+        if descent(offered, newest).is_separate:
+            return ""
+        if not _may_add_games(offered, [*self._versions.held(offered.key), newest]):
+            return "not_wanted"
+        if self._is_quota_short(offered):
+            obstacle = _OVER_QUOTA
+        elif not self._rules.fits(offered.kind, offered.size + self._headroom(offered)):
+            obstacle = self._no_room(offered)
+        else:
+            database = self._databases.get(offered.key)
+            if database is not None and database.not_kept and database.not_kept[0] == offered:
+                database.not_kept = None
+            return ""
+        self._database(offered.key).not_kept = offered, obstacle
+        return "disk"
+
     def losing(self, record: Record) -> None:
         """Handle a damaged copy. Call this before it leaves the inventory."""
         if KINDS[record.kind].has_games and self._versions.visible(record.key) == record:
@@ -171,13 +194,14 @@ class CleanUps:
                 "delete the oldest games first, or in larger batches",
             )
         if self._is_quota_short(visible):
-            return _Obstacle("another copy would exceed its quota", "raise `quota:`")
-        if not self._has_room(database, visible, record):
-            return _Obstacle(
-                "the disk has no room for another copy",
-                f"make room for {bytes_text(record.size + self._headroom(record))} more within `disk:`",
-            )
-        return None
+            return _OVER_QUOTA
+        return None if self._has_room(database, visible, record) else self._no_room(record)
+
+    def _no_room(self, record: Record) -> _Obstacle:
+        return _Obstacle(
+            "the disk has no room for another copy",
+            f"make room for {bytes_text(record.size + self._headroom(record))} more within `disk:`",
+        )
 
     def _has_room(self, database: _Database, visible: Record, record: Record) -> bool:
         disk = self._rules.disk
@@ -233,6 +257,20 @@ class CleanUps:
 def _has_missed_games(visible: Record, record: Record) -> bool:
     """Return whether more games were deleted than the visible version has, so that some came after it."""
     return deleted_share(visible, record) > 1 and not has_deleted_games_of(visible.sequence, visible, record)
+
+
+def _may_add_games(record: Record, others: list[Record]) -> bool:
+    """Return whether a version may have games that neither the one before it nor the one after it has."""
+    by_sequence = sorted(others, key=lambda other: other.sequence)
+    after = next((other for other in by_sequence if other.sequence > record.sequence), None)
+    if after is None or not descent(record, after).is_same_file:
+        return True
+    if not deleted_between(record, after):
+        return descent(record, after).may_lack_data
+    return not any(
+        has_deleted_games_of(before.sequence, record, after) and descent(before, record).is_same_file
+        for before in by_sequence
+    )
 
 
 def _gaps_beside(arrived: Record, earlier: Record, later: Record) -> list[tuple[Record, Record]]:

@@ -1,10 +1,10 @@
 """Replicate the earlier versions whose data the newest lacks: games, offloaded files and whole saves.
 
 The catalog names only the newest version, so repair does not cover these. Their holders offer them with the
-signed record: an earlier epoch always, any other predecessor in a drain. One holder is responsible, as in
-repair. It offers a version until `copies` disks have it, and to every node that might collect games. A
-receiver keeps the version as a predecessor, and remembers when it lets one go. A drain also offers the
-history that `versions` keeps, which stays history.
+signed record. One holder is responsible, as in repair. It offers an earlier epoch until `copies` disks have
+it, and so does a drain with any other predecessor. Every predecessor of a database is also offered to each
+node that might collect games. A receiver keeps the version as a predecessor, and remembers when it lets one
+go. A drain also offers the history that `versions` keeps, which stays history.
 
 If part of a mirror's save was lost with its author, the files of the save before are offered likewise. A
 receiver keeps them as previous versions (`undo.py`).
@@ -128,7 +128,7 @@ class EarlierVersions:
 
     def _advance_hand_over(self, record: Record, newest: Record, now: float) -> Out:
         removal = RemoveCopy(record, Cause.NO_ROOM, "another node has its deleted games now")
-        return self._retention.release(removal, now) or self._offer(record, newest, now)
+        return self._retention.release(removal, now) or self._offer(record, newest, self._wanted(record), now)
 
     def _end_hand_overs(self, key: ArtifactKey) -> Out:
         """Forget those of an artifact's versions that are no longer here."""
@@ -190,17 +190,17 @@ class EarlierVersions:
 
         return sorted(found, key=order)
 
-    def _offer(self, record: Record, newest: Record, now: float) -> Out:
-        """Offer a version until it would have enough copies, and to every node that might collect it."""
+    def _offer(self, record: Record, newest: Record, copies: int, now: float) -> Out:
+        """Offer a version until it would have `copies` elsewhere, and to every node that might collect it."""
         places = self._places(record)
         out: Out = []
         for node in self._receivers(record, newest, now):
             answers = self._answers.setdefault(entry_of(record), _Answers())
-            is_needed = len(places) < self._wanted(record) and node.place not in places
+            is_needed = len(places) < copies and node.place not in places
             might_collect = _is_database(record) and selects(node, record)
             if is_needed:
                 places[node.place] = None
-            elif not might_collect or (node.peer, False) in answers.declined:
+            elif not might_collect or now < answers.declined.get((node.peer, False), now):
                 continue
             answers.offered[node.peer] = is_needed
             out += self._unsent.say(node.peer, EarlierOffer(record.packed, is_needed))
@@ -213,7 +213,9 @@ class EarlierVersions:
             if code == "present":
                 answers.covered[peer] = None
             else:
-                answers.declined[peer, answers.offered[peer]] = now + _DECLINED
+                is_needed = answers.offered[peer]
+                is_final = not is_needed and code in ("not_wanted", "expired")  # A full disk is not.
+                answers.declined[peer, is_needed] = NEVER if is_final else now + _DECLINED
 
     def member_up(self, peer: PeerId, now: float) -> None:
         """Forget the answers of a member: it may have a new disk, or collect games now."""
@@ -224,7 +226,7 @@ class EarlierVersions:
             answers.declined = {key: until for key, until in answers.declined.items() if key[0] != peer}
 
     def _round(self, now: float) -> Out:
-        """Offer the separate earlier files for which we are responsible, and schedule the next round."""
+        """Offer the earlier versions for which we are responsible, and schedule the next round."""
         held = self._held()
         saved = self._last_whole_saves()
         entries = {entry_of(record) for record, _ in (*held, *saved)}
@@ -233,23 +235,31 @@ class EarlierVersions:
         self._below = []
         out: Out = []
         separate = []
+        cleaned_up = []
         for record, newest in held:
             out += self._report_fork(record, newest)
-            if record.sequence >= newest.sequence or not descent(record, newest).is_separate:
-                if (record.key, record.sequence) in self._to_hand_over:
-                    out += self._advance_hand_over(record, newest, now)
-                continue
-            separate.append((record, newest))
+            is_earlier = record.sequence < newest.sequence
+            if is_earlier and descent(record, newest).is_separate:
+                separate.append((record, newest))
+            elif (record.key, record.sequence) in self._to_hand_over:
+                out += self._advance_hand_over(record, newest, now)
+            elif is_earlier and _is_database(record):
+                cleaned_up.append((record, newest))
         offered = 0
         for record, newest in (*saved, *separate):
             if self._is_responsible_for(record):
                 self._below += self._shortage(record)
                 if offered < _MAX_OFFERS:
-                    offers = self._offer(record, newest, now)
+                    offers = self._offer(record, newest, self._wanted(record), now)
                     offered += bool(offers)
                     out += offers
             if is_replicated(record):
                 out += self._release_if_ours(record, now)
+        for record, newest in cleaned_up:
+            if offered < _MAX_OFFERS and self._is_responsible_for(record):
+                offers = self._offer(record, newest, 0, now)
+                offered += bool(offers)
+                out += offers
         if offered == _MAX_OFFERS:
             self._offer_at = now + _BACKLOG_INTERVAL
         return out
