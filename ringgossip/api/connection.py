@@ -130,13 +130,27 @@ def _address(data: str) -> str:
     """Return the path of the control socket of the peer on a data folder."""
     try:
         with open(f"{data}/socket", encoding="utf-8") as naming:  # noqa: PTH123
-            return naming.read(4096).strip()
+            named = naming.read(4096).strip()
+        if _is_socket_of(named, data):
+            return named
     except FileNotFoundError:
-        # On a full disk the peer cannot write the `socket` file. Use the socket itself, or its symlink.
-        beside = f"{data}/control.sock"
-        if not os.path.lexists(beside):
-            raise
-        return os.readlink(beside) if os.path.islink(beside) else beside  # noqa: PTH114, PTH115
+        pass  # On a full disk the peer cannot write the `socket` file.
+    beside = f"{data}/control.sock"
+    if not os.path.lexists(beside):
+        raise FileNotFoundError(beside)
+    return os.readlink(beside) if os.path.islink(beside) else beside  # noqa: PTH114, PTH115
+
+
+def _is_socket_of(named: str, data: str) -> bool:
+    """Return whether the path that a peer wrote down means the same to us.
+
+    A container's volume has another path on the host, where the container's path may be another peer's data
+    folder. A copied folder names the socket of its original.
+    """
+    folder = os.path.dirname(named) or "."  # noqa: PTH120
+    if os.path.exists(f"{folder}/lock"):  # noqa: PTH110
+        return os.path.samefile(folder, data)  # noqa: PTH121
+    return os.path.exists(named)  # noqa: PTH110
 
 
 def _check_listener(connected: socket.socket, address: str, data: str) -> None:

@@ -4,7 +4,8 @@ The file `<data>/socket` holds the socket's path, normally `<data>/control.sock`
 path exceeds the kernel's limit of 107 bytes, or the filesystem does not support sockets,
 the socket goes into a private temporary folder. If the file exists but nothing listens,
 the peer was killed. If the disk is too full to write the file, clients fall back to
-`<data>/control.sock`, which is then the socket or a symlink to it.
+`<data>/control.sock`, which is then the socket or a symlink to it. So do clients that
+see the folder under another path than the peer does.
 """
 
 import errno

@@ -2,10 +2,13 @@
 
 import json
 import os
+import select
+import shutil
 import socket
 import stat
+import tempfile
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, cast
 
@@ -15,6 +18,7 @@ import trio.testing
 from facts import says
 from waiting import TIMEOUT
 
+from ringgossip.api.connection import Connection, PeerNotRunning
 from ringgossip.config import PeerConfig
 from ringgossip.node.peer import Peer
 from ringgossip.service.calls import CALLS, HangUp, _reporting
@@ -346,3 +350,30 @@ def test_pointer_file_naming_a_regular_file_deletes_nothing(tmp_path: Path) -> N
     with bound_socket(data):
         pass
     assert precious.read_text() == "mine"
+
+
+@pytest.mark.parametrize("is_taken", [True, False], ids=["another peer's folder", "no folder"])
+def test_client_reaches_the_peer_of_a_folder_that_has_another_path_for_it(is_taken: bool) -> None:
+    with tempfile.TemporaryDirectory() as top, ExitStack() as stack:
+        inside, outside = Path(top, "inside"), Path(top, "outside")
+
+        def start() -> socket.socket:
+            inside.mkdir()
+            (inside / "lock").touch()
+            return stack.enter_context(bound_socket(inside))
+
+        listener = start()
+        inside.rename(outside)
+        if is_taken:
+            start()
+        with closing(Connection(str(outside))):
+            assert select.select([listener], [], [], 0)[0]
+
+
+def test_client_of_a_copied_folder_does_not_reach_the_original() -> None:
+    with tempfile.TemporaryDirectory() as original, tempfile.TemporaryDirectory() as copy:
+        Path(original, "lock").touch()
+        with bound_socket(Path(original)):
+            shutil.copy(Path(original, "socket"), copy)
+            with pytest.raises(PeerNotRunning, match="no peer runs"):
+                Connection(copy)
