@@ -5,7 +5,6 @@ stored under a key that no artifact can have. Each kind of state has a function 
 restored rows, and a `store_` function that returns the effect that writes it. This is a stored format:
 
     state                    key (kind, origin, name)                  flag            number
-    disk stop                "", "", ""                                stopped         1
     expiry horizon           "", "", ""                                expired_until   Unix seconds
     catalog never compared   "", "", ""                                newcomer        a `Newcomer`
     the index's cluster      "", "", ""                                authority       6 bytes of its key
@@ -19,8 +18,8 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     set aside                the artifact                              set_aside       the end's sequence
     failed disk writes       the artifact                              tries           their count
 
-Requests, pins and evictions are in `policy/persisted_flags.py`. Rows with the flag `can sni` are from
-releases up to 0.6.0, and are ignored.
+Requests, pins and evictions are in `policy/persisted_flags.py`. Rows with the flags `can sni` and `stopped`
+are from releases up to 0.6.0, and are ignored.
 """
 
 from collections.abc import Iterable, Iterator
@@ -37,7 +36,6 @@ from ringgossip.protocol.core import Remember
 FlagRows = Iterable[tuple[ArtifactKey, str, int]]
 
 _THIS_NODE = ArtifactKey("", "", "")
-_DISK_STOPPED = "stopped"
 _HORIZON = "expired_until"
 _NEWCOMER = "newcomer"
 _AUTHORITY = "authority"
@@ -58,16 +56,6 @@ def _numbers(rows: FlagRows, wanted: str) -> dict[ArtifactKey, int]:
 
 
 # --- this node --------------------------------------------------------------------------------
-
-
-def is_disk_stopped(rows: FlagRows) -> bool:
-    """Return whether a full disk blocked receiving."""
-    return (_THIS_NODE, _DISK_STOPPED, 1) in rows
-
-
-def store_disk_stopped(stopped: bool) -> Remember:
-    """Persist whether a full disk blocks receiving."""
-    return Remember(_THIS_NODE, _DISK_STOPPED, int(stopped))
 
 
 def expiry_horizon(rows: FlagRows) -> int:

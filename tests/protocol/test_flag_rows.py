@@ -22,7 +22,6 @@ ROWS = [
 
 def test_state_is_written_as_the_released_rows() -> None:
     effects = [
-        flag_rows.store_disk_stopped(True),
         flag_rows.store_expiry_horizon(1234),
         flag_rows.store_extension_order(b"\x00\xff", True),
         flag_rows.store_member(MemberRow.of(PEER, ADDRESSES, True), 20),
@@ -31,11 +30,10 @@ def test_state_is_written_as_the_released_rows() -> None:
         flag_rows.store_first_seen(KEY, 5000),
         flag_rows.store_failed_tries(KEY, 4),
     ]
-    assert [(effect.key, effect.flag, effect.sequence) for effect in effects] == ROWS
+    assert [(effect.key, effect.flag, effect.sequence) for effect in effects] == ROWS[1:]
 
 
 def test_each_reader_finds_only_its_own_rows() -> None:
-    assert flag_rows.is_disk_stopped(ROWS) and not flag_rows.is_disk_stopped(ROWS[1:])
     assert flag_rows.expiry_horizon(ROWS) == 1234
     assert flag_rows.extension_orders(ROWS) == []  # The order is malformed.
     [(member, day)] = flag_rows.remembered_members(ROWS).items()

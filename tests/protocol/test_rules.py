@@ -3,6 +3,7 @@
 from dataclasses import replace
 from random import Random
 
+import pytest
 from artifacts import CLUSTER, Origin, manifest_of, peer
 from cores import ask, rules_of, wanting_of
 
@@ -141,17 +142,34 @@ def test_full_disk_stops_games_but_not_models_until_space_is_free() -> None:
     assert (placed(world, games), placed(world, model)) == (["train-1"], ["train-1", "train-2"])
     verdict = wanting_of(core(world, "train-1"), games, "train-2")
     assert getattr(verdict, "code", "") == "disk", "the others know it from its card"
-    # Between the resume and stop thresholds the disk stays stopped, even across a restart.
+    # Between the resume and stop thresholds the disk stays stopped.
     between = DiskUse(110 * GB, 60 * GB)
     world.disk_uses[1] = between
     node.give(3, 0, core(world, "train-2").disk_changed, between)
-    world.run(2.0)
-    world.crash(1)
-    world.restart(1)
-    world.run(10.0)
+    world.run(12.0)
     assert placed(world, games) == ["train-1"]
     node.give(3, 0, core(world, "train-2").disk_changed, free)
     world.run(10.0)
+    assert placed(world, games) == ["train-1", "train-2"]
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_raised_disk_limit_ends_the_stop(restarts: bool) -> None:
+    world = together(PeerSpec("train-1", role="training"), PeerSpec("train-2", role="training"))
+    node, spec = world.nodes[1], world.specs[1]
+    world.disk_uses[1] = DiskUse(22 * GB, 8 * GB)
+    node.give(3, 0, core(world, "train-2").disk_changed, world.disk_uses[1])
+    world.run(2.0)
+    games = published(world, 0, "games")
+    assert placed(world, games) == ["train-1"]
+    rules = replace(spec.rules, disk=replace(spec.rules.disk, min_free_bytes=5 * GB))
+    world.specs[1] = replace(spec, rules=rules)
+    if restarts:
+        world.crash(1)
+        world.restart(1)
+    else:
+        node.give(3, 0, core(world, "train-2").change_rules, rules)
+    world.run(20.0)
     assert placed(world, games) == ["train-1", "train-2"]
 
 

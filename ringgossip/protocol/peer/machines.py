@@ -153,7 +153,6 @@ class Machines:
             is_unreadable=lambda record, asked: self.shared_storage.is_unreadable(record, asked),
             now=now,
             disk=restored.disk,
-            disk_had_stopped=flag_rows.is_disk_stopped(restored.flags),
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
             would_evict=lambda record: self.keep.would_evict(record),
             is_needed=lambda record: self.needs.is_needed(record),

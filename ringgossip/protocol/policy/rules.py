@@ -25,7 +25,6 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
-from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
@@ -92,7 +91,6 @@ class Rules:
         is_unreadable: Callable[[Record, bool], bool],
         now: float,
         disk: DiskUse | None = None,
-        disk_had_stopped: bool = False,
         is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False,
         would_evict: Callable[[Record], bool] = lambda record: False,
         is_needed: Callable[[Record], bool] = lambda record: False,
@@ -118,9 +116,8 @@ class Rules:
         self._alive = alive
         self._held_sequence = held_sequence
         self._is_unreadable = is_unreadable
-        # Persisted: otherwise a restart between the stop and resume limits would resume receiving.
-        self._disk_had_stopped = disk_had_stopped
-        self._disk_stopped = disk_stops(disk_had_stopped, disk, settings.disk)
+        # Not persisted: a user who raises the limits and restarts the peer expects it to receive again.
+        self._disk_stopped = disk_stops(False, disk, settings.disk)
         self._unlatched_until = -NEVER
         self._myself: tuple[object, Candidate] | None = None  # (inputs, cached result) of `myself`
         self._plans: dict[str, Plan] = {}  # cached replication plan per kind; cleared when `myself` changes
@@ -216,6 +213,8 @@ class Rules:
     def change_settings(self, settings: RuleSettings, now: float) -> Out:
         """Apply a reloaded configuration."""
         before = self.facts()
+        if settings.disk != self.settings.disk:
+            self._disk_stopped = False  # Only the new limits may stop it.
         self.settings = settings
         self._update_disk_stopped()
         self.members_changed(now)
@@ -248,9 +247,6 @@ class Rules:
 
     def _report_changes(self, before: MemberFacts) -> Out:
         me, out = self.myself(), Out()
-        if self._disk_stopped != self._disk_had_stopped:
-            self._disk_had_stopped = self._disk_stopped
-            out.append(flag_rows.store_disk_stopped(self._disk_stopped))
         was, is_ = dict(before.refuses), dict(self.facts().refuses)
         for kind in KINDS:
             if was.get(kind) != is_.get(kind):

@@ -315,8 +315,9 @@ class RuleChecks:
     def __init__(self, world: World, checks: Checks) -> None:
         self._world = world
         self._checks = checks
-        # Per peer, whether its disk is too full to receive games and npz files. Kept across restarts.
+        # Per peer, whether its disk is too full to receive games and npz files.
         self._stopped: dict[int, bool] = {}
+        self._stopped_by: dict[int, tuple[Any, Any]] = {}  # That lasts for one run, and one set of limits.
         self._seen: dict[int, tuple[Any, float]] = {}  # each peer's current rules, and since when
         self._moved: dict[tuple[int, str], deque[tuple[float, int]]] = {}
         self._sent: dict[tuple[int, int], int] = {}  # Maps (peer, day) to the bytes sent on that day.
@@ -333,6 +334,8 @@ class RuleChecks:
         if use is None:
             return ""
         used = use.used / (use.used + use.free)
+        if self._stopped_by.get(index) != (run := (self._world.nodes[index].core, rules)):
+            self._stopped_by[index], self._stopped[index] = run, False
         if used > rules.stop_percent / 100 and use.free < rules.min_free_bytes:
             self._stopped[index] = True
         elif used <= rules.resume_percent / 100 or use.free >= 2 * rules.min_free_bytes:
@@ -349,7 +352,7 @@ class RuleChecks:
                 self._seen[index] = (said, self._world.now)
                 for what in ("sends", "receives"):
                     self._moved.pop((index, what), None)
-                self._disk_refusal(index, "games")
+            self._disk_refusal(index, "games")
 
     def _is_settled(self, node: Node) -> bool:
         self.check()
