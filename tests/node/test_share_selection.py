@@ -30,6 +30,8 @@ def folder(tmp_path: Path) -> Path:
         (("old",), ("old/b.pth", "run/old/c.pth")),
         (("old/",), ("old/b.pth", "run/old/c.pth")),
         (("/old",), ("old/b.pth",)),
+        (("**/old",), ("old/b.pth", "run/old/c.pth")),
+        (("**/*_opt.pth", "**/old/*.pth"), ("a_opt.pth", "old/b.pth", "run/old/c.pth")),
         (("run/old",), ("run/old/c.pth",)),
         (("run/*",), ("run/old/c.pth", "run/department.pth")),
     ],

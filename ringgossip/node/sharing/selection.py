@@ -45,6 +45,8 @@ class Selection:
         globs = globs_of(match)
         temporary = [name for name, mark in TEMPORARY.items() if not any(mark in glob for glob in globs)]
         excluded = [pattern.removesuffix("/") for pattern in exclude]
+        # As in rsync and git, a leading `**/` also stands for no folder at all.
+        excluded += [pattern.removeprefix("**") for pattern in excluded if pattern.startswith("**/")]
         patterns = [f"{RESERVED}*", *_OF_THE_SYSTEM, *temporary, *excluded]
         self._match = re.compile("|".join(map(translate, globs))).match
         self._prefixes = [re.split(r"[*?[]", glob)[0] for glob in globs]
