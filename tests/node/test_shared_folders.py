@@ -23,7 +23,7 @@ from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Life
 from ringgossip.errors import CredentialsError, OperationFailed, SnapshotPostponed, StoreError
-from ringgossip.events import ArtifactCompleted, StorageTrouble
+from ringgossip.events import ArtifactCompleted
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
@@ -289,16 +289,22 @@ async def test_symlink_loop_is_reported_and_the_peer_keeps_running(configs, tmp_
     circle = tmp_path / "circle"
     circle.symlink_to(circle)
     share = ShareFolder(kind="models", folder=circle)
-    async with (
-        open_runtime_peer(configs("alice", share=(share,)), embedded=False) as alice,
-        alice.listen() as told,
-    ):
-        with trio.fail_after(TIMEOUT):
-            async for event in told:
-                if isinstance(event, StorageTrouble):
-                    assert "circle cannot be read" in event.reason
-                    break
+    async with open_runtime_peer(configs("alice", share=(share,)), embedded=False) as alice:
+        await until_async(lambda: "circle is not published" in " ".join(alice.status()["warnings"]))
         assert not alice.closed
+
+
+@pytest.mark.trio
+async def test_missing_folder_is_reported_only_until_it_is_back(configs, tmp_path) -> None:
+    (shared := tmp_path / "shared").mkdir()
+    async with open_runtime_peer(
+        configs("alice", share=(ShareFolder(kind="models", folder=shared),))
+    ) as alice:
+        shared.rmdir()
+        await until_async(lambda: "No such file" in str(alice.status()["problems"]))
+        shared.mkdir()
+        await until_async(lambda: not alice.status()["shared"]["skipped"])
+        assert "No such file" not in str(alice.status()["problems"])
 
 
 @pytest.mark.trio

@@ -20,7 +20,7 @@ import trio
 from ringgossip._base import clock
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.events import Event, StorageTrouble
+from ringgossip.events import Event
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -104,7 +104,6 @@ class SharedFolder:
         self._sidecars = sidecars
         self._ended = ended
         self._workers = workers
-        self._emit = tell
         self._names = names
         lookups = () if names is None else (names.records.listed, names.records.has_ended)
         self._completion = Completion(share, *lookups)
@@ -145,8 +144,6 @@ class SharedFolder:
                 try:
                     found, skipped = await self._workers.call(self._scan)
                 except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
-                    if not self._complained:
-                        self._emit(StorageTrouble(f"shared folder {folder} cannot be read: {reason(error)}"))
                     self._complained = True
                     found, skipped = {}, {"": f"{UNREADABLE_FOLDER}: {reason(error)}"}
                     # A folder that has vanished may have been renamed, with its program still writing to it.
