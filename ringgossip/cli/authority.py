@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN, token_copy
+from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN, default_data, token_copy
 from ringgossip._base.text import utc_text
 from ringgossip.cli.options import (
     data_option,
@@ -37,8 +37,9 @@ def locate(path: Path | None, data: Path | None, output: Path | None = None) -> 
     if path is None:
         if (folder := data or local_data()) is None:
             raise UsageError(
-                "no peer has run on this machine, so there is no authority: run `ringgossip start` first, "
-                "or name the authority's folder, or the peer's with --data DIR"
+                f"no peer has run on {default_data()}, this user's data folder, so there is no authority: "
+                "run this as the user of `ringgossip start`, or run that first; or name the authority's "
+                "folder, or the peer's with --data DIR"
             )
         path = folder / AUTHORITY
     elif (path / AUTHORITY / AUTHORITY_KEY).is_file() and not (path / AUTHORITY_KEY).is_file():

@@ -200,7 +200,7 @@ def _require(given: Set[str]) -> None:
     if missing:
         raise ConfigError(
             "there is no file node.yaml: write it, or name the right one with --config FILE; "
-            f"to run without a file, set {', '.join(missing)}"
+            f"to run without a file, set {TOKEN_VARIABLE} to a token, or set {', '.join(missing)}"
         )
 
 

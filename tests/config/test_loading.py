@@ -205,7 +205,7 @@ def test_the_environment_alone_is_enough() -> None:
 
 def test_without_a_file_every_missing_variable_is_named() -> None:
     with pytest.raises(
-        ConfigError, match=r"no file node\.yaml.* set RINGGOSSIP_NODE, RINGGOSSIP_CREDENTIALS\Z"
+        ConfigError, match=r"no file node\.yaml.*_JOIN.* set RINGGOSSIP_NODE, RINGGOSSIP_CREDENTIALS\Z"
     ):
         load_config(None, {"RINGGOSSIP_CLUSTER": "c"}, data="/d")
 
