@@ -77,7 +77,9 @@ class Step:
         assert self.before is not None
         if machines := self.absent_machines():
             return f"{self.folder} lacks the files of {names_text(machines)}"
-        return f"{self.folder}, from {names_text(sorted(self.machines))}, lacks files of {self.before.folder}"
+        lacking = self.before.shape - _shape(self.files)
+        files = sorted(file.name for file in self.before.saved if template(file.name) in lacking)
+        return f"{self.folder}, from {names_text(sorted(self.machines))}, lacks files like {files[-1]}"
 
 
 class Steps:

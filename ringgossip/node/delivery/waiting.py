@@ -21,7 +21,7 @@ from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
-from ringgossip.protocol.sharing.resuming import why_broken
+from ringgossip.protocol.sharing.resuming import why_broken, why_out_of_reach
 from ringgossip.storage.holdings.table import is_database
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
@@ -236,7 +236,7 @@ class WaitForAll:
         """Return whether a file's step lacks a machine's share. A job resumes from the step before."""
         step = self._query.steps.of(record)
         if step is not None and step not in self._broken:
-            self._broken[step] = why_broken(step, lambda file: self._query.counting_of([file]) is None)
+            self._broken[step] = why_broken(step, self._query.is_lost)
         return step is not None and bool(self._broken[step])
 
     def _excuse_superseded(self) -> None:
@@ -289,9 +289,7 @@ class WaitForAll:
                     break
                 if counting is None:
                     self._lost[path] = best
-                    self._missing[path] = (
-                        f"no living node holds it; bring {best.origin} back, or go on without it"
-                    )
+                    self._missing[path] = why_out_of_reach(self._query, best)
                     return
                 self._missing[path] = _obstacle(folder, slot) or self._why_late(best)
                 with contextlib.suppress(RinggossipError):  # This starts the download, whatever `keep:` says.

@@ -1,7 +1,9 @@
-"""What `wait --all --delivered` does on a machine of a job, whose folder has its own part of a broken step.
+"""What `wait --all --delivered` does on a trainer whose folder has a step that is not whole.
 
-The program would resume from that part, because it has the highest number. No rule may touch a user's files,
-so they are only named, unless the user has given `--set-aside`.
+That is its own share of a job's broken step, or a save that was killed. The program would resume from it,
+because it has the highest number. No rule may touch a user's files, so they are only named, unless the user
+has given `--set-aside`. That ends nothing in doubt: the step to resume from is in the folder first, and the
+bucket has been read.
 """
 
 import os
@@ -13,13 +15,22 @@ from typing import Final
 import trio
 
 from ringgossip.content.order import numbers, template
+from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Life, Record
-from ringgossip.content.saves import partners_of
-from ringgossip.content.steps import KIND, Step
-from ringgossip.errors import TimedOut
+from ringgossip.content.steps import KIND, Step, numbered_folders
+from ringgossip.errors import OperationFailed, TimedOut
+from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.skipped import EMPTY_FOLDER
 from ringgossip.node.sharing.watcher import SharedFolder
-from ringgossip.protocol.sharing.resuming import ResumePoint, resume_points
+from ringgossip.protocol.sharing.folders import LINK_TO_JOINT_STEP, NOT_ONE_CHECKPOINT
+from ringgossip.protocol.sharing.resuming import (
+    ResumePoint,
+    broken_step_of,
+    earlier_pointer,
+    resume_points,
+    why_out_of_reach,
+)
 from ringgossip.storage.delivery.swapping import set_aside
 from ringgossip.storage.files.disk import store_error
 
@@ -36,24 +47,36 @@ class OwnSteps:
         self._query = engine.core.query
         self._mirrors = mirrors
 
-    def is_lost(self, record: Record) -> bool:
-        """Return whether neither a living node nor the bucket has a version."""
-        return self._query.counting_of([record]) is None
+    def current_points(self) -> list[ResumePoint]:
+        """Return where each job can resume, as far as this node knows now."""
+        return list(resume_points(self._query.steps, self._query.is_lost))
 
     async def resume_points(self, deadline: float) -> list[ResumePoint]:
         """Return them once no step is about to be completed or lost, so that all machines agree."""
         began = trio.current_time()
         while True:
-            points = list(resume_points(self._query.steps, self.is_lost))
+            points = self.current_points()
             now = trio.current_time()
-            absent = (name for point in points for step in point.broken for name in step.absent_machines())
-            if any(self._may_be_lost(file) for point in points for file in point.step.saved):
+            broken = [step for point in points for step in point.broken]
+            others = {name for step in broken for name in step.machines} - {self._engine.core.name}
+            absent = {name for step in broken for name in step.absent_machines()}
+            living = [name for name in others | absent if self._query.is_living(name, now)]
+            may_be_lost = any(self._may_be_lost(file) for point in points for file in point.step.saved)
+            if may_be_lost or not all(map(self._answers, others.intersection(living))):
                 longest = _FAILURE_NOTICED
             else:
-                longest = _LATE_SHARE if any(self._query.is_living(name, now) for name in absent) else 0.0
+                longest = _LATE_SHARE if living else 0.0
             if now >= min(began + longest, (began + deadline) / 2):
                 return points
             await trio.sleep(_POLL)
+
+    def _answers(self, name: str) -> bool:
+        """Return whether a node is known to run. A suspected one, or one not met since the start, is not."""
+        peer = self._query.peer_named(name)
+        member = None if peer is None else self._query.member(peer)
+        if member is None or member.state is MemberState.SUSPECT:
+            return False
+        return self._query.is_living(name, trio.current_time())
 
     def _may_be_lost(self, record: Record) -> bool:
         """A machine that has just died still counts as a holder of what it had no time to send."""
@@ -70,6 +93,47 @@ class OwnSteps:
         return await self._engine.pools.index.call(
             lambda: {path: why for top in tops for path, why in _partial_folders(top, point, whole)}
         )
+
+    def killed_saves(self, points: list[ResumePoint]) -> dict[Path, str]:
+        """Return the cut or empty steps here that follow the last listed one, in series without a job."""
+        names = [record.name for record in self._query.listed(KIND)] if self._mirrors else []
+        last: dict[tuple[str, str], tuple[int, ...]] = {}
+        for step in {step for name in names for step in (*numbered_folders(name), name)}:
+            last[_series(step)] = max(numbers(step), last.get(_series(step), ()))
+        for point in points:
+            last.pop(_series(point.step.folder), None)
+        killed: dict[Path, str] = {}
+        for mirror in self._mirrors:
+            for name, why in _cut_names(mirror).items():
+                steps = (step for step in (*numbered_folders(name), name) if _series(step) in last)
+                if later := next((step for step in steps if numbers(step) > last[_series(step)]), None):
+                    killed.setdefault(mirror.share.folder / later, f"{name} is not whole ({why})")
+        return killed
+
+    def unsent_links(self) -> list[str]:
+        """Return a warning for each symlink that the other machines of a job do not get."""
+        return [
+            f"{mirror.share.folder / name} is not published: {why}"
+            for mirror in self._mirrors
+            for name, why in mirror.settling.unfinished.items()
+            if why == LINK_TO_JOINT_STEP
+        ]
+
+    def require_certainty(self, point: ResumePoint, delivered: list[Record]) -> None:
+        """Raise `OperationFailed` if the steps after a point may be needed, or may be whole after all.
+
+        `delivered` are the files of the point that this node should have in its folder by now.
+        """
+        refusal = f"nothing is set aside after {point.step.folder}"
+        for file in delivered:
+            if self._query.counting_of([file]) is None:
+                why = why_out_of_reach(self._query, file)
+                raise OperationFailed(f"{refusal}, because {file.name} is missing: {why}")
+        if self._query.first_read_warning(trio.current_time()):
+            raise OperationFailed(
+                f"{refusal}, because the bucket is unread, and may have the rest of a later step: see "
+                "`ringgossip status`, and try again; or wait without --set-aside, and move that step away"
+            )
 
     async def set_aside(self, point: ResumePoint, folders: list[Path], deadline: float) -> dict[Path, Path]:
         """Rename these folders, end the names of the broken steps, and return the backups.
@@ -97,29 +161,59 @@ class OwnSteps:
             raise store_error(error, f"{path} cannot be set aside") from None
 
     def _ours_to_end(self, step: Step) -> list[Record]:
+        return list(filter(self._may_end, self._query.steps.inside(step.folder)))
+
+    def _may_end(self, record: Record) -> bool:
         """A living machine ends its own part, with its own `--set-aside`."""
-        query, now = self._query, trio.current_time()
+        query = self._query
+        if not self._mirrors or record.life.pinned or record.life.offloaded or query.is_pinned(record.key):
+            return False
+        is_ours_to_end = record.origin == self._engine.core.name or not self._answers(record.origin)
+        return is_ours_to_end and query.may_publish(KIND, record.name)
+
+    def overwritten_after(self, point: ResumePoint) -> list[tuple[Path, Record]]:
+        """Return the files outside the steps that a broken save has overwritten, such as `latest`."""
+        query = self._query
         return [
-            record
-            for record in (query.steps.inside(step.folder) if self._mirrors else ())
-            if record.origin == self._engine.core.name or not query.is_living(record.origin, now)
-            if query.may_publish(KIND, record.name)
-            and not (record.life.pinned or record.life.offloaded or query.is_pinned(record.key))
+            (self._mirrors[0].share.folder / record.name, record)
+            for record in query.listed(KIND)
+            if broken_step_of(record, point, query.steps)
+            if query.latest(KIND, record.name) == record and self._may_end(record)
         ]
 
-    def overwritten_for(self, step: Step) -> list[tuple[Path, Record]]:
-        """Return the files outside a step that its save has overwritten, such as `latest`."""
-        files = self._ours_to_end(step)
-        outside = {name for file in files for name in partners_of(file) if not name.startswith(step.folder)}
-        records = filter(None, (self._query.latest(KIND, name) for name in sorted(outside)))
-        authors = {file.origin for file in files}
-        return [
-            (mirror.share.folder / record.name, record)
-            for record in records
-            if record.origin in authors and record.sequence > record.life.since + 1
-            if any(name.startswith(step.folder) for name in partners_of(record))
-            for mirror in self._mirrors[:1]
-        ]
+    async def write_back(self, path: Path, later: Record, point: ResumePoint, deadline: float) -> bool:
+        """Give our own pointer its earlier content without a copy of that; return whether that worked."""
+        if later.size > MAX_POINTER_BYTES or not self._query.is_ours(later):
+            return False
+        broken = broken_step_of(later, point, self._query.steps)
+        call = self._engine.pools.index.call
+        try:
+            content = earlier_pointer(await call(path.read_bytes), later, broken, point.step)
+            if content is None:
+                return False
+            await self.rename(path)
+            await call(partial(path.write_bytes, content))
+        except FileNotFoundError:
+            return False
+        except OSError as error:
+            raise store_error(error, f"{path} cannot be given its earlier content") from None
+        await self._mirrors[0].flush(deadline)
+        return True
+
+
+def _series(step: str) -> tuple[str, str]:
+    """Return the folder that a step is in, and its pattern: one seed of a sweep does not follow another."""
+    return step.removesuffix("/").rpartition("/")[0], template(step)
+
+
+def _cut_names(mirror: SharedFolder) -> dict[str, str]:
+    """Return name -> reason for what rule 3 of `docs/mirrors.md` keeps here, and for the empty folders."""
+    settling = mirror.settling
+    empty = (name for name, why in mirror.scanner.left_out.items() if why == EMPTY_FOLDER)
+    cut = (name for name, seen in settling.seen.items() if seen.is_cut or name in settling.unfinished)
+    reasons = {name: settling.why_withheld(name) for name in (*cut, *settling.held)}
+    reasons |= {name.removesuffix("/") + "/": "it is empty" for name in empty}
+    return {name: why for name, why in reasons.items() if why not in ("", NOT_ONE_CHECKPOINT)}
 
 
 def _partial_folders(top: Path, point: ResumePoint, whole: set[str]) -> Iterator[tuple[Path, str]]:

@@ -37,7 +37,12 @@ from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
 from ringgossip.protocol.sharing.cut_shards import cut_shards
 from ringgossip.protocol.sharing.early import QUIET_SECONDS, is_candidate
-from ringgossip.protocol.sharing.folders import Completion, is_misjudged
+from ringgossip.protocol.sharing.folders import (
+    LINK_TO_JOINT_STEP,
+    NOT_ONE_CHECKPOINT,
+    Completion,
+    is_misjudged,
+)
 from ringgossip.protocol.sharing.saves import Batch, Saves
 from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.protocol.sharing.targets import note_targets
@@ -308,7 +313,8 @@ class SharedFolder:
                 names.append(name)
         for name in names:
             folders.split(name)
-        return dict.fromkeys(names, "it is not one whole checkpoint")
+        links = (name for name in names if name in folders.stay_whole and folders.found[name].spans_machines)
+        return dict.fromkeys(names, NOT_ONE_CHECKPOINT) | dict.fromkeys(links, LINK_TO_JOINT_STEP)
 
     async def flush(self, deadline: float) -> list[Path]:
         """Publish what the folder holds now; return the paths that are still unpublished at `deadline`.

@@ -1,5 +1,6 @@
 """`wait_for`, `versions` and `rollback`: check the arguments, make the request, and describe the answer."""
 
+from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -12,10 +13,11 @@ from ringgossip.content.metadata import require_artifact_name
 from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.delivery.waiting import Found, WaitForAll, WaitForArrival, wait_for_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
@@ -34,7 +36,7 @@ from ringgossip.protocol.requests.answers import (
     VersionsRequest,
     WaitRequest,
 )
-from ringgossip.protocol.sharing.resuming import ResumePoint, thinner_saves
+from ringgossip.protocol.sharing.resuming import ResumePoint, broken_step_of, is_content_at, thinner_saves
 from ringgossip.results import Artifact, Version
 
 _MEETING_SECONDS = 10.0
@@ -184,35 +186,40 @@ class VersionVerbs:
         await own.judged(deadline)
         last_good = own.last_good()
         steps = OwnSteps(self._engine, own.mirrors)
-        about_steps: dict[Record, str] = {}
+        resumed: list[tuple[ResumePoint, str]] = []
         if kind == "models":
             waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
             with trio.move_on_at(deadline):
                 await waiting.catalog_known()
-            for point in await steps.resume_points(deadline):
-                warning = await self._prepare_resume(steps, point, set_aside, deadline)
-                about_steps |= dict.fromkeys(point.step.files, warning)
-                last_good += point.step.saved if own.mirrors else ()
-        last_good = [
-            record
-            for record in dict.fromkeys(last_good)
-            if any(folder.planner.rule_for(record.key) for folder in folders)
-            and self._query.counting_of([record]) is not None
-        ]
-        await self._bring_back(last_good, deadline)
+            await self._bring_back(_delivered_to(folders, last_good), deadline)
+            resumed = await self._prepare_jobs(steps, folders if own.mirrors else [], set_aside, deadline)
         waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
         there = await waiting.run(_until(deadline))
         for found in there:
             own.require_whole(found.record, found.path)
+        about_folder = await self._killed_saves(steps, [point for point, _ in resumed], set_aside)
         for series in own.step_folders({found.path: found.record for found in there}):
             await self._engine.pools.index.call(partial(touch_newest, series))
         thinner = thinner_saves(found.record for found in there if kind == "models")
+        about_steps = {file: warning for point, warning in resumed for file in point.step.files}
+        about_steps |= {
+            found.record: (
+                f"{found.path} was saved with {step}, which is not whole; before you resume from "
+                f"{point.step.folder}, correct that file on the machine that wrote it"
+            )
+            for point, _ in resumed
+            for found in there
+            if (step := broken_step_of(found.record, point, self._query.steps))
+        }
         there = [
             found._replace(
                 warning=about_steps.get(found.record) or found.warning or thinner.get(found.record, "")
             )
             for found in there
         ]
+        if there:
+            warning = "; ".join(filter(None, [there[-1].warning, *about_folder, *steps.unsent_links()]))
+            there[-1] = there[-1]._replace(warning=warning)
         there = await self._own_games_in_no_folder(kind, deadline) + there
         unread = self._query.first_read_warning(trio.current_time())
         if not unread and self._query.may_be_outdated():
@@ -223,38 +230,75 @@ class VersionVerbs:
         notes = own.copies_of_links({found.path: found.record for found in there})
         return [self._delivered(found, notes.get(found.path) or unread) for found in there]
 
+    async def _prepare_jobs(
+        self, steps: OwnSteps, folders: list[Destination], set_aside: bool, deadline: float
+    ) -> list[tuple[ResumePoint, str]]:
+        """Put the last whole step of each job into these folders; return each with its warning."""
+        while True:
+            points = await steps.resume_points(deadline)
+            files = _delivered_to(folders, (file for point in points for file in point.step.saved))
+            deleted = {file for file in files if _was_deleted(folders, file)}
+            await self._bring_back(files, deadline)
+            # That may take minutes, in which a machine may have come back and completed a later step.
+            wanted = [point.step.folder for point in points]
+            points = steps.current_points()
+            if not set_aside or wanted == [point.step.folder for point in points]:
+                break
+            if trio.current_time() >= deadline:
+                raise TimedOut("nothing is set aside, because steps are still arriving: stop the job first")
+        resumed = []
+        for point in points:
+            if set_aside and point.broken and folders:
+                steps.require_certainty(point, _delivered_to(folders, point.step.saved))
+            notes = await self._prepare_resume(steps, point, set_aside, deadline)
+            if not notes and not deleted.isdisjoint(point.step.saved):
+                notes.append(
+                    f"{point.step.folder} was deleted here, and is back as the job's last whole step; to go "
+                    "back further, delete it and run `ringgossip expire DIR` on each machine"
+                )
+            resumed.append((point, "; ".join(filter(None, [*notes, point.warning]))))
+        return resumed
+
     async def _prepare_resume(
         self, steps: OwnSteps, point: ResumePoint, set_aside: bool, deadline: float
-    ) -> str:
+    ) -> list[str]:
         """Deal with the steps after a job's last whole one, and return what the user must know."""
         here = await steps.partial_folders(point)
         reasons = "; ".join(dict.fromkeys([*point.broken.values(), *here.values()]))
         notes = [f"{reasons}, so the last whole step is {point.step.folder}"] if reasons else []
-        if set_aside:
-            # These go first: once the step has ended, nothing would keep its `latest` from readers.
-            for path, later in [file for step in point.broken for file in steps.overwritten_for(step)]:
-                notes.append(await self._take_back(steps, path, later, point, deadline))
-            backups = await steps.set_aside(point, list(here), deadline)
-            notes += (f"{path} is now {backup.name}" for path, backup in backups.items())
-        elif here:
-            paths = names_text(list(map(str, here)))
-            notes.append(f"your program may pick {paths}: move that away, or wait with --set-aside")
-        return "; ".join(filter(None, [*notes, point.warning]))
+        if not set_aside:
+            return notes + _may_be_picked(here)
+        # These go first: once the step has ended, nothing would keep its `latest` from readers.
+        for path, later in steps.overwritten_after(point):
+            if await self._take_back(steps, path, later, point, deadline):
+                notes.append(f"{path} is back as it was in {point.step.folder}")
+        return notes + _renamed(await steps.set_aside(point, list(here), deadline))
+
+    async def _killed_saves(self, steps: OwnSteps, points: list[ResumePoint], set_aside: bool) -> list[str]:
+        """Deal with the saves that never left this machine, and return what the user must know."""
+        here = steps.killed_saves(points)
+        if not set_aside:
+            return [*here.values(), *_may_be_picked(here)]
+        return [*here.values(), *_renamed({path: await steps.rename(path) for path in here})]
 
     async def _take_back(
         self, steps: OwnSteps, path: Path, later: Record, point: ResumePoint, deadline: float
-    ) -> str:
-        """Give a file such as `latest` the content that it had in the last whole step."""
+    ) -> bool:
+        """Give a file such as `latest` its content of the last whole step; return whether that worked."""
         kind, _, name = later.key
         for version, _ in await self._engine.request(VersionsRequest(kind, name, None)):
-            if any(partner.startswith(point.step.folder) for partner in partners_of(version)):
+            names_step = any(partner.startswith(point.step.folder) for partner in partners_of(version))
+            if names_step or is_content_at(point.step, name, version.root):
                 if self._query.is_ours(later) and await trio.Path(path).exists():
                     await steps.rename(path)
-                request = RollbackRequest(kind, name, version.sequence, version.origin, _until(deadline))
+                # The job will save the same step again, and then write the same bytes into `latest`.
+                request = RollbackRequest(
+                    kind, name, version.sequence, version.origin, _until(deadline), overrides_file=False
+                )
                 await self._publisher.roll_back(request)
                 await self.wait_for(kind, name, timeout=_until(deadline), delivered=True)
-                return f"{path} is back as it was then"
-        return f"{path} is of the later save, and no node has its earlier version: correct it yourself"
+                return True
+        return await steps.write_back(path, later, point, deadline)
 
     async def _bring_back(self, records: list[Record], deadline: float) -> None:
         """Deliver deleted files side by side: each takes seconds, and a step may have dozens."""
@@ -271,7 +315,8 @@ class VersionVerbs:
 
         async with trio.open_nursery() as nursery:
             for record in records:
-                nursery.start_soon(deliver, record)
+                if self._query.counting_of([record]) is not None:
+                    nursery.start_soon(deliver, record)
         if errors:
             raise errors[0]
 
@@ -335,6 +380,25 @@ class VersionVerbs:
             return answer
         late = await self._engine.request(ArrivalRequest(answer.record, deadline - trio.current_time()))
         return answer._replace(warnings=answer.warnings + late)
+
+
+def _delivered_to(folders: list[Destination], records: Iterable[Record]) -> list[Record]:
+    return [record for record in records if any(folder.planner.rule_for(record.key) for folder in folders)]
+
+
+def _was_deleted(folders: list[Destination], record: Record) -> bool:
+    slots = ((folder.planner, folder.planner.slot_of(record.key)) for folder in folders)
+    return any(slot is not None and planner.stays_away(slot, record) for planner, slot in slots)
+
+
+def _may_be_picked(paths: Iterable[Path]) -> list[str]:
+    names = list(map(str, paths))
+    advice = "move that away, or wait with --set-aside"
+    return [f"your program may pick {names_text(names)}: {advice}"] if names else []
+
+
+def _renamed(backups: Mapping[Path, Path]) -> list[str]:
+    return [f"{path} is now {backup.name}" for path, backup in backups.items()]
 
 
 def _require_sequence(sequence: int) -> None:

@@ -333,13 +333,21 @@ def _announce(m: Machines, record: Record, to: Iterable[PeerId]) -> Out:
 
 
 def roll_back(
-    m: Machines, ticket: int, target: Record, current: Record, now: float, partners: bytes = b""
+    m: Machines,
+    ticket: int,
+    target: Record,
+    current: Record,
+    now: float,
+    partners: bytes = b"",
+    *,
+    overrides_file: bool = True,
 ) -> Out:
     """Publish the content of `target` in place of the version `current`; answered like `publish`."""
     key, out = target.key._replace(origin=m.name), Out()
     for record in m.versions.drop_overwritten(key, target.root):
         out += [Drop(record), *on_copies.no_longer_held(m, record, now)]
-    draft = rollback_draft(ticket, target, current, m.catalog.get(key), m.clock.wall(now), partners)
+    own = m.catalog.get(key) if overrides_file else None
+    draft = rollback_draft(ticket, target, current, own, m.clock.wall(now), partners)
     return out + m.authorship.publish(draft, now)
 
 

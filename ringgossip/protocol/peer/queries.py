@@ -261,6 +261,10 @@ class Queries(MemberQueries):
         """Return whether a staying member or the bucket is known to have this version's data."""
         return bool(self._m.guard.other_holders(record) or self._m.placement.in_bucket(record))
 
+    def is_lost(self, record: Record) -> bool:
+        """Return whether no living member has a version, and the bucket, even a failing one, lists none."""
+        return self.counting_of([record]) is None and not self._m.placement.in_bucket(record)
+
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
         return offload.plan(self._m, key, copies, force)

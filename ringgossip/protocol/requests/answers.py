@@ -181,6 +181,7 @@ class RollbackRequest(NamedTuple):
     origin: str | None = None
     timeout: float = 60.0
     save: bool = False  # also the files that it was saved with
+    overrides_file: bool = True  # False if ours is gone, so that the same bytes would be a new save
 
 
 class RolledBack(NamedTuple):

@@ -18,6 +18,8 @@ from ringgossip.filters import fits
 from ringgossip.protocol.sharing.settling import Seen, Settling
 
 PARTLY_DELETED: Final = "it is partly deleted; to publish the rest, touch one of its files"
+NOT_ONE_CHECKPOINT: Final = "it is not one whole checkpoint"  # Its files travel singly from the next scan on.
+LINK_TO_JOINT_STEP: Final = "it links to a step of several machines, so make that link on each machine"
 
 
 class Folder(NamedTuple):

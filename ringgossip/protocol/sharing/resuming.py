@@ -1,14 +1,19 @@
 """Where a job can resume: what `wait --all --delivered` restores, leaves out and warns of."""
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
+from ringgossip.content.chunks import hash_chunks
+from ringgossip.content.manifest import Manifest
 from ringgossip.content.order import numbers, template
 from ringgossip.content.parts import is_thinner, without_notes
 from ringgossip.content.record import Record
+from ringgossip.content.saves import partners_of
 from ringgossip.content.steps import Step, Steps, numbered_folders
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.sharing.usual import Usual, shape_of
 
 _REPORT_AFTER: Final = 10.0  # seconds since the first machine published its share
@@ -23,13 +28,20 @@ class ResumePoint(NamedTuple):
     @property
     def warning(self) -> str:
         """Says that the job may not have become smaller on purpose."""
-        step = self.step
-        full = step.before if step.lacks_files else step.before and step.before.before
-        if full is None or not full.is_joint or step.has_all_of(full):
-            return ""
-        return (
-            f"{step.folder} has fewer files than {full.folder}; unless the job has fewer ranks now, use that"
-        )
+        step = earlier = self.step
+        while (full := earlier.before) is not None:
+            if earlier.lacks_files and full.is_joint and not step.has_all_of(full):
+                advice = "unless the job has fewer ranks now, use that"
+                return f"{step.folder} has fewer files than {full.folder}; {advice}"
+            earlier = full
+        return ""
+
+
+def why_out_of_reach(query: Queries, record: Record) -> str:
+    """Return why a version cannot be fetched, and what to do."""
+    if query.is_lost(record):
+        return f"no living node holds it; bring {record.origin} back, or go on without it"
+    return "only the bucket has it, and no node can read that now; see `ringgossip status`, and try again"
 
 
 def why_broken(step: Step, is_lost: Callable[[Record], bool]) -> str:
@@ -55,6 +67,45 @@ def resume_points(steps: Steps, is_lost: Callable[[Record], bool]) -> Iterator[R
                 step = step.before
             if broken or last is series[-1]:
                 yield ResumePoint(step, broken)
+
+
+def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
+    """Return the broken or ended step for which a file such as `latest` was overwritten; empty if none."""
+    if record.sequence <= record.life.since + 1 or record.life.published_at <= point.step.time[0]:
+        return ""
+    pattern = template(point.step.folder)
+
+    def steps_above(name: str) -> list[str]:
+        return [folder for folder in numbered_folders(name) if template(folder) == pattern]
+
+    folders = {folder for name in partners_of(record) for folder in steps_above(name)}
+    broken = {step.folder for step in point.broken}
+    if steps_above(record.name) or point.step.folder in folders:
+        return ""
+    return max((folder for folder in folders if folder in broken or not steps.inside(folder)), default="")
+
+
+def is_content_at(step: Step, name: str, root: bytes) -> bool:
+    """Return whether a file outside a step had this root when the step was saved."""
+    stated = (partners_of(file).get(name) for file in step.files)
+    return any(map(root.startswith, filter(None, stated)))
+
+
+def earlier_pointer(content: bytes, later: Record, broken: str, step: Step) -> bytes | None:
+    """Return what a file such as `latest` contained when `step` was saved; None if that is unknown.
+
+    An author keeps no earlier version of its own file, so in a job of two machines the only one is lost with
+    the other machine. Try the numbers of `step` in place of those of `broken`. The hash shows if that is it.
+    """
+    earlier = dict(zip(numbers(broken), numbers(step.folder)))
+
+    def renumber(digits: re.Match[bytes]) -> bytes:
+        number = earlier.get(int(digits[0]), int(digits[0]))
+        return b"%0*d" % (len(digits[0]) if digits[0].startswith(b"0") else 1, number)
+
+    guess = re.sub(rb"\d+", renumber, content)
+    root = Manifest(len(guess), later.chunk_size, hash_chunks(memoryview(guess), later.chunk_size)).root
+    return guess if is_content_at(step, later.name, root) else None
 
 
 def partial_steps(steps: Steps, wall_time: float) -> list[Problem]:

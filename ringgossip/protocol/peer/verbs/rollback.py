@@ -34,7 +34,7 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
         targets.append((yield from _target(m, file, sequence, deadline)))
     results = []
     for target in sorted(targets, key=lambda record: record.size):
-        results.append((yield from _roll_back_to(m, ticket, target, deadline, with_save=request.save)))
+        results.append((yield from _roll_back_to(m, ticket, target, deadline, request)))
     warnings = tuple(warning for result in results for warning in result.warnings)
     return results[-1]._replace(warnings=warnings)  # The largest file stands for a folder.
 
@@ -58,13 +58,13 @@ def _target(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Rec
 
 
 def _roll_back_to(
-    m: Machines, ticket: int, target: Record, deadline: float, *, with_save: bool
+    m: Machines, ticket: int, target: Record, deadline: float, request: RollbackRequest
 ) -> Task[RolledBack]:
     kind = target.kind
     name = target.name
     sequence = target.sequence
     others = yield from _changed_shards(m, target, deadline)
-    if with_save:
+    if request.save:
         others = list(dict.fromkeys([*others, *(yield from _changed_partners(m, target, deadline))]))
     if _counts(m, target) and not others:
         return RolledBack(m.catalog.latest(kind, name) or target, unchanged=True)
@@ -95,7 +95,9 @@ def _roll_back_to(
     for file in files:
         warnings += yield from _roll_back_sidecars(m, ticket, file, deadline)
         replaced = m.catalog.latest(kind, file.name) or file
-        answers[file] = yield from _publish(m, ticket, file, replaced, deadline, partners[file.name])
+        answers[file] = yield from _publish(
+            m, ticket, file, replaced, deadline, partners[file.name], overrides_file=request.overrides_file
+        )
     answer = answers[target]
     return RolledBack(answer.record, answer.unchanged, warnings)
 
@@ -188,10 +190,19 @@ def _is_available(m: Machines, record: Record) -> bool:
 
 
 def _publish(
-    m: Machines, ticket: int, target: Record, current: Record, deadline: float, partners: bytes = b""
+    m: Machines,
+    ticket: int,
+    target: Record,
+    current: Record,
+    deadline: float,
+    partners: bytes = b"",
+    *,
+    overrides_file: bool = True,
 ) -> Task[Published]:
     # The negative ticket routes the answer to this task.
-    out = on_records.roll_back(m, -ticket, target, current, m.tasks.now, partners)
+    out = on_records.roll_back(
+        m, -ticket, target, current, m.tasks.now, partners, overrides_file=overrides_file
+    )
     answer: Published | PublishRefused | None = yield Pause(out, deadline, awaits_result=True)
     if answer is None:
         raise TimedOut(f"{target.kind} {target.name} is not rolled back yet: its record is not on disk")
