@@ -191,8 +191,8 @@ class VersionVerbs:
             waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
             with trio.move_on_at(deadline):
                 await waiting.catalog_known()
-            await self._bring_back(_delivered_to(folders, last_good), deadline)
             resumed = await self._prepare_jobs(steps, folders if own.mirrors else [], set_aside, deadline)
+            await self._bring_back(_delivered_to(folders, last_good), deadline)
         waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
         there = await waiting.run(_until(deadline))
         for found in there:

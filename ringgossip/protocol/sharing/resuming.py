@@ -31,7 +31,10 @@ class ResumePoint(NamedTuple):
         step = earlier = self.step
         while (full := earlier.before) is not None:
             if earlier.lacks_files and full.is_joint and not step.has_all_of(full):
-                advice = "unless the job has fewer ranks now, use that"
+                advice = (
+                    "unless the job has fewer ranks now, use that; if it was deleted here, "
+                    "`ringgossip wait models NAME --delivered` brings back each file"
+                )
                 return f"{step.folder} has fewer files than {full.folder}; {advice}"
             earlier = full
         return ""
@@ -79,10 +82,11 @@ def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
         return [folder for folder in numbered_folders(name) if template(folder) == pattern]
 
     folders = {folder for name in partners_of(record) for folder in steps_above(name)}
-    broken = {step.folder for step in point.broken}
     if steps_above(record.name) or point.step.folder in folders:
         return ""
-    return max((folder for folder in folders if folder in broken or not steps.inside(folder)), default="")
+    later = (folder for folder in folders if numbers(folder) > numbers(point.step.folder))
+    ended = {folder for folder in later if not steps.inside(folder)}
+    return max(ended | (folders & {step.folder for step in point.broken}), default="")
 
 
 def is_content_at(step: Step, name: str, root: bytes) -> bool:
