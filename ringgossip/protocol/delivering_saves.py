@@ -15,6 +15,7 @@ No other rule may block a folder indefinitely. So a file goes ahead of its partn
 
 - the folder has nothing like it, and the cluster has no whole save;
 - its author is alive, and for a minute has not published a partner, or has none to go with a new name;
+  for models, the author must not have restarted since, because it may be back without its disk;
 - its partners have failed to keep up for several saves and minutes, as on a slow link.
 """
 
@@ -99,10 +100,18 @@ class SaveDeliveries:
                     self._folder.schedule(waiting)
 
     def is_withheld(self, slot: Slot, now: float) -> bool:
-        """Return whether a slot's first version was saved with a step that lacks a machine's files."""
-        newest = self._waiting[slot].newest if slot in self._waiting else None
-        obstacle = None if newest is None else self._versions(newest, now).obstacle(newest)
-        return bool(newest and obstacle and obstacle.is_final and newest.sequence == newest.life.since + 1)
+        """Return whether a slot's first version was saved with files that are lost, so it stays empty."""
+        if slot not in self._waiting:
+            return False
+        newest, decision, _ = self._waiting[slot]
+        if newest.sequence != newest.life.since + 1:
+            return False
+        versions = self._versions(newest, now)
+        if (obstacle := versions.obstacle(newest)) is not None:
+            return obstacle.is_final
+        if not decision.is_torn or decision.record or versions.obtainable.choose(newest.name):
+            return False
+        return not self._has_its_author(newest, now) and self._has_alternative(slot, newest, now)
 
     def is_of_a_save(self, record: Record, now: float) -> bool:
         """Return whether a version has partners, and was not saved by this node's own program."""
@@ -270,10 +279,26 @@ class SaveDeliveries:
         versions = self._versions(newest, now)
         if not versions.is_delivered(slot) and versions.obtainable.choose(newest.name):
             return False  # An earlier save is being fetched.
-        if self._query.is_living(newest.origin, now):
+        if self._has_its_author(newest, now):
             # Its next save may have overwritten an unsent partner. The last whole save stays then.
             return not versions.is_delivered(slot) or versions.has_unpublished_partner(newest)
-        return not self._folder.has_like(slot)
+        return not self._has_alternative(slot, newest, now)
+
+    def _has_its_author(self, record: Record, now: float) -> bool:
+        """Return whether a torn save shows what its author's folder has.
+
+        A trainer that is restored from a bucket has its old name, but only the part that had been uploaded.
+        """
+        is_same_run = record.kind != "models" or self._query.is_from_present_run(record)
+        return is_same_run and self._query.is_living(record.origin, now)
+
+    def _has_alternative(self, slot: Slot, record: Record, now: float) -> bool:
+        """Return whether the folder has a file like this one, or is getting one from a whole save."""
+        if self._folder.has_like(slot):
+            return True
+        pattern = template(record.name)
+        alike = (other for other in self._query.listed(record.kind) if template(other.name) == pattern)
+        return any(self._versions(other, now).obtainable.choose(other.name) for other in alike)
 
     def _is_far_behind(self, slot: Slot, newest: Record, waited: float) -> bool:
         """A link may need more than any time for one save. So there must have been later ones meanwhile."""

@@ -192,6 +192,12 @@ class Choice:
             return author == self._name or now < self._started_at + _MEETING_SECONDS
         return member.is_live or self._membership.is_running_refused(author)
 
+    def is_from_present_run(self, record: Record) -> bool:
+        """Return whether a version's author has been running since it signed. `boot` is a start's time."""
+        peer = self._membership.peer_named(record.origin)
+        member = None if peer is None else self._membership.member(peer)
+        return member is not None and member.boot * 1000 <= record.life.published_at
+
     def rivals(self, slot: Slot) -> list[Record]:
         """Return the listed records of the authors that may be delivered in a slot."""
         if is_extract(ArtifactKey(*slot)):

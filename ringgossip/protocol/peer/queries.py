@@ -116,6 +116,7 @@ class Queries(MemberQueries):
         self.counting_of = m.choice.counting
         self.left_out = m.choice.left_out
         self.is_living = m.choice.is_living
+        self.is_from_present_run = m.choice.is_from_present_run
 
         # Our own copies.
         self.holds = m.inventory.holds
