@@ -9,6 +9,7 @@ from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.held_step import HeldStep
+from ringgossip.protocol.bucket.joint_steps import JointSteps
 from ringgossip.protocol.bucket.successors import Presence, Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.claims import Claim
@@ -18,7 +19,9 @@ from ringgossip.protocol.replicas.earlier import is_replicated
 class Gaps:
     """Compares the bucket's contents with the catalog and with our copies."""
 
-    def __init__(self, context: Context, *, successors: Successors, saves: HeldSaves, step: HeldStep) -> None:
+    def __init__(
+        self, context: Context, *, successors: Successors, saves: HeldSaves, step: HeldStep, joint: JointSteps
+    ) -> None:
         self._me = context.me
         self._catalog = context.catalog
         self._rules = context.rules
@@ -28,12 +31,14 @@ class Gaps:
         self._successors = successors
         self._saves = saves
         self._step = step
+        self._joint = joint
+        self._inventory = context.inventory
 
     def lacking(self, newest: Record) -> Record | None:
         """Return the version or withdrawal that the bucket should have and lacks, if any."""
         stored = self._contents.sequence(newest.key)
         if self._catalog.unlisted(newest):
-            if (of_held_step := self._step.version_before(newest)) is not None:
+            if (of_held_step := self._held_before(newest)) is not None:
                 return of_held_step
             # Without the withdrawal, a cluster that starts from the bucket would list the artifact again.
             # A cutoff ends other authors' names, so it is needed even if this artifact was never stored.
@@ -57,7 +62,7 @@ class Gaps:
     def uploadable(self, lacking: Record) -> Record | None:
         """Return the version that we can upload next. Kept versions go first."""
         newest = self._catalog.get(lacking.key) or lacking
-        if lacking.withdrawn or lacking == self._step.version_before(newest):
+        if lacking.withdrawn or lacking == self._held_before(newest):
             return lacking
         held = self._kept(newest)
         if (latest := self._latest_usable(lacking)) is not None:
@@ -66,9 +71,20 @@ class Gaps:
         needed = [record for record in held if record.sequence > after or record == lacking]
         return min(needed, key=lambda record: record.sequence, default=None)
 
+    def _held_before(self, end: Record) -> Record | None:
+        """Return the version that is still to be uploaded although this record has unlisted it, if any."""
+        record = self._joint.version(end.key.hash) or self._step.version(end.key.hash)
+        if record is None or end.sequence != record.sequence + 1:
+            return None
+        if not (end.withdrawn and self._catalog.is_counted_out(end)) or end.life.renamed:
+            return None  # It was not rotated away.
+        is_missing = self._contents.sequence(record.key) < record.sequence
+        return record if is_missing and self._inventory.holds(record) else None
+
     def _latest_usable(self, lacking: Record) -> Record | None:
-        if (of_held_save := self._saves.version(lacking.key.hash)) is not None:
-            return of_held_save
+        held_version = self._joint.version(lacking.key.hash) or self._saves.version(lacking.key.hash)
+        if held_version is not None and not held_version.withdrawn:
+            return held_version
         visible = self._versions.visible(lacking.key)
         if visible is None or self._successors.target(visible) is not Presence.AWAITED:
             return visible

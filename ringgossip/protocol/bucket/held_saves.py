@@ -60,6 +60,8 @@ class HeldSaves:
         save = {record.key.hash: record for record in self._visible_save(key_hash)}
         if all(record.sequence == 1 for record in save.values()):
             return  # These names may never be reused. Holding each step would defeat a mirror's rotation.
+        if any(map(self._catalog.steps.of, save.values())):
+            return  # `joint_steps.py` holds it together with the files of the other machines.
         if any(self.version(file) not in (None, record) for file, record in save.items()):
             return
         if not self._is_under_way(save, now):

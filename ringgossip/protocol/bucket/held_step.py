@@ -2,7 +2,8 @@
 
 A mirror ends `step_5/rank0.pt` once any node has step 6. A bucket that is slower than the trainer would get
 a few files of each step, and never a whole one. So when an upload begins, the writer *holds* the queued files
-of the same step: it keeps their copies, and they go first. `held_saves.py` does that for fixed names.
+of the same step: it keeps their copies, and they go first. `held_saves.py` does that for fixed names,
+and `joint_steps.py` for a job on several machines.
 
 Only one step is held, and only files that were listed at the same time. So a wrong guess costs a few uploads,
 and the steps in between are still skipped. A mirror whose disk is short releases its copies regardless.
@@ -19,7 +20,7 @@ from ringgossip.protocol.context import Context
 
 _MAX_FILES: Final = 256  # Each makes `is_pulled` slower.
 
-_Step = tuple[str | int, ...]  # a folder of several machines, or an author and the time of its save
+_Step = tuple[str | int, ...]  # an author and the time of its save
 
 
 class HeldStep:
@@ -27,7 +28,6 @@ class HeldStep:
 
     def __init__(self, context: Context) -> None:
         self._catalog = context.catalog
-        self._inventory = context.inventory
         self._versions = context.versions
         self._placement = context.placement
         self._queued: dict[_Step, dict[bytes, Record]] = {}  # the files of each step, by key hash
@@ -41,15 +41,9 @@ class HeldStep:
         """Return the key hashes of the files that go first."""
         return self._held.keys()
 
-    def version_before(self, end: Record) -> Record | None:
-        """Return the version that is still to be uploaded although this record has unlisted it, if any."""
-        record = self._held.get(end.key.hash)
-        if record is None or end.sequence != record.sequence + 1:
-            return None
-        if not (end.withdrawn and self._catalog.is_counted_out(end)) or end.life.renamed:
-            return None  # It was not rotated away.
-        is_missing = self._placement.bucket.sequence(record.key) < record.sequence
-        return record if is_missing and self._inventory.holds(record) else None
+    def version(self, key_hash: bytes) -> Record | None:
+        """Return a file's version in the held step, if any."""
+        return self._held.get(key_hash)
 
     def queued(self, record: Record) -> None:
         """Handle a version that waits for a slot. This is repeated when its name ends."""
@@ -106,5 +100,4 @@ class HeldStep:
         is_new_name = record.sequence == record.life.since + 1 and not record.withdrawn
         if record.kind != "models" or not is_new_name or not is_mirrored(record):
             return ()
-        step = self._catalog.steps.of(record)
-        return (record.origin, record.life.published_at) if step is None else (step.folder,)
+        return () if self._catalog.steps.of(record) else (record.origin, record.life.published_at)

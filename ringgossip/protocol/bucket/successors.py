@@ -98,9 +98,9 @@ class Successors:
         """Return whether the bucket has these files, those that they were saved with, and their step."""
         steps = self._catalog.steps
         of_each_step = {steps.of(file): file for file in files}
-        if not all(map(self._has_content, files)):
+        if not all(map(self.has_content, files)):
             return False
-        if not all(steps.is_whole(file, self._has_content) for file in of_each_step.values()):
+        if not all(steps.is_whole(file, self.has_content) for file in of_each_step.values()):
             return False
         unvisited = [file for file in files if not file.withdrawn]
         visited = set(unvisited)
@@ -128,7 +128,7 @@ class Successors:
             own = self._group(end.origin, with_ends=False)
             possible = (other for other in own if other.life.published_at < end.life.published_at)
         listed = (other for other in possible if other.kind == end.kind and not self._catalog.unlisted(other))
-        return any(map(self._is_held, filterfalse(self._has_content, listed)))
+        return any(map(self._is_held, filterfalse(self.has_content, listed)))
 
     def _awaits(self, others: Iterable[Record], end: Record, *, is_renamed: bool) -> bool:
         """Return whether some of `others` replace a name, and the bucket has none of those."""
@@ -172,7 +172,7 @@ class Successors:
             return Presence.NONE  # A killed save.
         if self._catalog.unlisted(other):
             # A bucket that never catches up has only expired names. The last one to expire stays.
-            stays = self._has_content(other) and self._expired_later(other, end)
+            stays = self.has_content(other) and self._expired_later(other, end)
             return Presence.STORED if stays else Presence.NONE
         is_own = other.origin == end.origin
         if is_renamed:
@@ -180,12 +180,12 @@ class Successors:
             is_stored = self._contents.has(other)
         else:
             replaces = (is_own or is_rotated or bool(other.life.newest)) and not other.life.pinned
-            is_stored = self._has_content(other)
+            is_stored = self.has_content(other)
         if not replaces:
             return Presence.NONE
         return Presence.STORED if is_stored else Presence.AWAITED
 
-    def _has_content(self, newest: Record) -> bool:
+    def has_content(self, newest: Record) -> bool:
         """Return whether the bucket's newest record of an artifact is a version of its present life."""
         last_version = newest.sequence - 1 if newest.withdrawn else newest.sequence
         return newest.life.since < self._contents.sequence(newest.key) <= last_version

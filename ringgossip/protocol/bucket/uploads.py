@@ -30,6 +30,7 @@ from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.held_step import HeldStep
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Prune, Rebase, Unproven, Upload, Uploaded
+from ringgossip.protocol.bucket.joint_steps import LONGEST_WAIT, JointSteps
 from ringgossip.protocol.bucket.prune_queue import PruneQueue
 from ringgossip.protocol.bucket.slots import LARGE, Length, UploadSlots
 from ringgossip.protocol.bucket.successors import Successors
@@ -61,6 +62,7 @@ class _Pending:
     is_urgent: bool = False
     attempts: int = 0
     not_before: float = -NEVER  # after a failure
+    has_missed_turn: bool = False  # It joins none of `JointSteps` until the next decision about it.
     versions: Timeline = field(default_factory=Timeline)
 
     def back_off(self, now: float) -> float:
@@ -119,7 +121,12 @@ class Uploads:
         )
         self._saves = HeldSaves(context, is_due=self._is_due)
         self._step = HeldStep(context)
-        self._gaps = Gaps(context, successors=self._successors, saves=self._saves, step=self._step)
+        self._joint = JointSteps(
+            context, successors=self._successors, is_due=self._may_take_turn, is_urgent=self._cannot_wait
+        )
+        self._gaps = Gaps(
+            context, successors=self._successors, saves=self._saves, step=self._step, joint=self._joint
+        )
         self.to_prune = PruneQueue(
             context,
             settings=settings,
@@ -314,7 +321,16 @@ class Uploads:
         pending = self._pending.get(record.key.hash)
         return pending is not None and now >= pending.not_before and self._holders.is_ours_to_write(record)
 
+    def _may_take_turn(self, record: Record) -> bool:
+        pending = self._pending.get(record.key.hash)
+        return pending is not None and not pending.has_missed_turn and self._holders.is_ours_to_write(record)
+
+    def _cannot_wait(self, record: Record, now: float) -> bool:
+        pending = self._pending[record.key.hash]
+        return pending.is_urgent or self._placement.draining or now >= pending.since + LONGEST_WAIT
+
     def _forget(self, key: ArtifactKey) -> None:
+        self._joint.release(key.hash)
         if self._saves.is_unsent(key.hash):
             self._saves.release(key.hash)
         self._pending.pop(key.hash, None)
@@ -336,10 +352,26 @@ class Uploads:
             self._ready.get((key.kind, length), {}).pop(key.hash, None)
 
     def _decide(self, key_hash: bytes, now: float) -> Out:
+        """Decide about an artifact, and about those whose turn has come meanwhile."""
+        woken = self._joint.woken
+        out = self._decide_one(key_hash, now)
+        while woken:
+            out += self._decide_one(next(iter(woken)), now)
+        return out
+
+    def _decide_one(self, key_hash: bytes, now: float) -> Out:
         """Queue an artifact for upload, pull it, ask its writer, or set a time to look again."""
+        self._joint.update(key_hash)
         out = self._next_action(key_hash, now)
-        if not self._is_queued(key_hash):
-            self._step.unqueued(key_hash)
+        self._joint.woken.pop(key_hash, None)
+        if self._is_queued(key_hash):
+            return out
+        self._step.unqueued(key_hash)
+        is_under_way = key_hash in self._running or self._joint.is_waiting(key_hash)
+        if self._joint.version(key_hash) is not None and not is_under_way:
+            self._joint.release(key_hash)
+            if key_hash in self._pending:
+                self._pending[key_hash].has_missed_turn = True
         return out
 
     def _is_queued(self, key_hash: bytes) -> bool:
@@ -352,6 +384,7 @@ class Uploads:
         if newest is None or pending is None:
             self._pending.pop(key_hash, None)
             return []
+        pending.has_missed_turn = False
         lacking = self._gaps.lacking(newest)
         writers = [] if lacking is None else self._holders.ranked(lacking, writes=True)
         if lacking is None or not writers:
@@ -359,6 +392,11 @@ class Uploads:
             return []
         if key_hash in self._running:
             self._unqueue(newest.key)
+            return []
+        if self._joint.must_wait(lacking, now):
+            self._unqueue(newest.key)
+            self._deferred.pop(key_hash, None)
+            self._deadlines.set(("", key_hash), now + _RECHECK.delay(1))
             return []
         record = self._gaps.uploadable(lacking)
         if self._awaits_another(lacking, record, writers):
@@ -373,10 +411,13 @@ class Uploads:
         may_pull = pending.is_urgent or not self._placement.draining
         return self._pull(lacking, now) if writers[0] == self._me and may_pull else []
 
+    def _awaits_successors(self, end: Record) -> bool:
+        return self._joint.version(end.key.hash) != end and self._successors.are_missing(end)
+
     def _awaits_another(self, lacking: Record, uploadable: Record | None, writers: list[PeerId]) -> bool:
         """Return whether an end waits for its successor, a pointer for its target, or a file for a save."""
         if lacking.withdrawn:
-            return self._me in writers and self._successors.are_missing(lacking)
+            return self._me in writers and self._awaits_successors(lacking)
         return uploadable is None and self._versions.visible(lacking.key) == lacking
 
     def _schedule(self, record: Record, pending: _Pending, writers: list[PeerId], now: float) -> Out:
@@ -486,7 +527,7 @@ class Uploads:
         """Return what to upload of a queued artifact; None if it has ceased to be ready."""
         newest = self._catalog.with_key_hash(key_hash)
         lacking = None if newest is None else self._gaps.lacking(newest)
-        if lacking is None or (lacking.withdrawn and self._successors.are_missing(lacking)):
+        if lacking is None or (lacking.withdrawn and self._awaits_successors(lacking)):
             return None
         return self._gaps.uploadable(lacking)
 
@@ -547,6 +588,17 @@ class Uploads:
             return True
         return any(self._ready.values()) and self._access.writing.is_advertised
 
+    def is_ending(self) -> bool:
+        """Return whether we are uploading ends, or are about to. Those that wait or fail do not count."""
+        for key_hash, pending in self._pending.items():
+            newest = self._catalog.in_memory(key_hash)
+            is_held_up = key_hash in self._deferred or self._joint.is_waiting(key_hash)
+            if newest is None or is_held_up or pending.not_before != -NEVER:
+                continue
+            if self.awaits_end(newest) and self._holders.is_ours_to_write(newest):
+                return True
+        return False
+
     def waiting(self) -> int:
         """Return how many artifacts that we track are newer than the bucket's."""
         return len(self._pending)
@@ -578,6 +630,8 @@ class Uploads:
             return "it is still being uploaded"
         if self._access.problem or self._pending[key_hash].not_before != -NEVER:
             return "its upload has failed"
+        if self._joint.is_waiting(key_hash):
+            return "it waits for the files of other machines, or for the upload of another step"
         if key_hash in self._deferred or self._is_queued(key_hash):
             return "it waits for other uploads"
         return "this node has not received it, or another is uploading it"

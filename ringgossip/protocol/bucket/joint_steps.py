@@ -1,0 +1,200 @@
+"""Upload the steps of a job on several machines one at a time, so that the bucket has at most one in part.
+
+No record names the files of the other machines (`content/steps.py`). If a slow bucket got only rank 0 of two
+steps, a cluster that starts from it would take that for a smaller job, and resume from half a step. So the
+records of one job take *turns*:
+
+1. the ends of its earlier steps, also of one that an outage or a restart has left in part;
+2. the files of one step, whose copies are kept even if their names expire meanwhile;
+3. the files that were saved with that step, such as `latest`.
+
+A step begins once this node has all of it, and the newest goes first. A file that cannot be uploaded now
+leaves its turn, so that it never stops the others.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from ringgossip.content.order import is_mirrored, template
+from ringgossip.content.record import Record
+from ringgossip.content.saves import partners_of
+from ringgossip.content.sidecars import is_bundle
+from ringgossip.content.steps import KIND, SAME_STEP, Step
+from ringgossip.protocol.bucket.successors import Successors
+from ringgossip.protocol.context import Context
+
+LONGEST_WAIT: Final = SAME_STEP / 1000  # seconds until a step goes up without the files that it lacks
+
+_Turn = dict[bytes, Record]  # by key hash
+
+
+class JointSteps:
+    """The turns of each job. It has no timers and no effects: the caller decides again about `woken`."""
+
+    def __init__(
+        self,
+        context: Context,
+        *,
+        successors: Successors,
+        is_due: Callable[[Record], bool],
+        is_urgent: Callable[[Record, float], bool],
+    ) -> None:
+        """`is_due` returns whether we are to upload an artifact; `is_urgent`, whether it cannot wait."""
+        self._me = context.me
+        self._catalog = context.catalog
+        self._steps = context.catalog.steps
+        self._inventory = context.inventory
+        self._versions = context.versions
+        self._contents = context.placement.bucket
+        self._holders = self._contents.key_holders
+        self._successors = successors
+        self._is_due = is_due
+        self._is_urgent = is_urgent
+        self._turns: dict[str, deque[_Turn]] = {}  # by job, which is the pattern of its folders
+        self._held: dict[bytes, tuple[str, Record]] = {}  # the records in those turns, each with its job
+        self._waiting: dict[bytes, str] = {}  # key hash -> the job for whose turn it waits
+        self.woken: dict[bytes, None] = {}  # key hashes
+
+    def is_waiting(self, key_hash: bytes) -> bool:
+        """Return whether an artifact waits for its turn."""
+        return key_hash in self._waiting
+
+    def version(self, key_hash: bytes) -> Record | None:
+        """Return an artifact's record in a turn, if any. No later one may go up yet."""
+        return self._held[key_hash][1] if key_hash in self._held else None
+
+    def must_wait(self, lacking: Record, now: float) -> bool:
+        """Return whether a record must wait for its turn. This may begin one."""
+        key_hash = lacking.key.hash
+        if key_hash in self._held:
+            job = self._held[key_hash][0]
+        elif not self._is_missing(lacking) or (step := self._step_of(lacking)) is None:
+            return False
+        elif (job := template(step.folder)) not in self._turns:
+            if lacking.withdrawn:
+                return False
+            self._begin(job, list(self._steps.like(step.folder).values()), now)
+        if job in self._turns and key_hash in self._turns[job][0]:
+            return False
+        self._waiting[key_hash] = job
+        return True
+
+    def update(self, key_hash: bytes) -> None:
+        """Prepare a new decision about an artifact, whose turn ends if it is stored, or no longer here."""
+        self._waiting.pop(key_hash, None)
+        if (record := self.version(key_hash)) is None:
+            return
+        if not (self._is_missing(record) and (record.withdrawn or self._inventory.holds(record))):
+            self.release(key_hash)
+
+    def release(self, key_hash: bytes) -> None:
+        """Take an artifact out of its turn, and begin the next turn if it was the last."""
+        self._waiting.pop(key_hash, None)
+        if key_hash not in self._held:
+            return
+        job, record = self._held.pop(key_hash)
+        self._versions.release(record)
+        turns = self._turns[job]
+        for turn in turns:
+            turn.pop(key_hash, None)
+        if turns[0]:
+            return
+        while turns and not turns[0]:
+            turns.popleft()
+        if turns:
+            self.woken |= dict.fromkeys(turns[0])
+        else:
+            del self._turns[job]
+            self.woken |= {other: None for other, its_job in self._waiting.items() if its_job == job}
+
+    def _step_of(self, record: Record) -> Step | None:
+        """Return the step with whose turns a record goes, if this node is to upload it."""
+        if record.kind != KIND or is_bundle(record) or not self._holders.is_ours_to_write(record):
+            return None
+        step = self._steps.of(record)
+        if record.withdrawn:
+            return step if record.life.partners else None  # What the user has ended does not wait.
+        if not self._inventory.holds(record):
+            return None  # The caller pulls it.
+        if step is not None:
+            is_counting = self._catalog.latest(record.kind, record.name) == record
+            return step if is_counting and is_mirrored(record) else None
+        partners = (self._catalog.get(record.key._replace(name=name)) for name in partners_of(record))
+        steps = dict.fromkeys(self._steps.of(file) for file in partners if file and not file.withdrawn)
+        return next((step for step in steps if step and any(map(self._is_unsent, step.files))), None)
+
+    # --- choosing the next turn -------------------------------------------------------------------
+
+    def _begin(self, job: str, steps: list[Step], now: float) -> None:
+        ready = [step for step in steps if self._is_ready(step, now)]
+        if not ready:
+            return
+        if ends := list(self._ends(steps)):
+            groups = [ends]
+        else:
+            step = max(ready, key=lambda step: self._priority(step, now))
+            groups = [self._sendable(step), list(self._saved_with(step))]
+        self._turns[job] = deque({record.key.hash: record for record in group} for group in groups)
+        for turn in self._turns[job]:
+            for key_hash, record in turn.items():
+                self._held[key_hash] = job, record
+                self._versions.retain(record)
+        self.woken |= dict.fromkeys(self._turns[job][0])
+
+    def _is_ready(self, step: Step, now: float) -> bool:
+        files = self._sendable(step)
+        return bool(files) and (self._is_here(step) or any(self._is_urgent(file, now) for file in files))
+
+    def _priority(self, step: Step, now: float) -> tuple[bool, bool, bool, tuple[int, int]]:
+        is_begun = any(map(self._contents.has, step.files))
+        is_urgent = any(self._is_urgent(file, now) for file in self._sendable(step))
+        return self._is_here(step), is_begun, is_urgent, step.time
+
+    def _is_here(self, step: Step) -> bool:
+        """Return whether all machines have saved a step, and we have each file that we are to upload."""
+        unsent = filter(self._is_unsent, step.saved)
+        awaited = (file for file in unsent if self._holders.may_receive(self._me, file))
+        return not step.is_partial and all(map(self._inventory.holds, awaited))
+
+    def _sendable(self, step: Step) -> list[Record]:
+        return [file for file in step.files if self._is_unsent(file) and self._inventory.holds(file)]
+
+    def _saved_with(self, step: Step) -> Iterator[Record]:
+        """Yield the versions outside a step that its files name. `latest` may have a later one by now."""
+        named = {
+            file.key._replace(name=name): root
+            for file in step.files
+            for name, root in partners_of(file).items()
+            if not name.startswith(step.folder)
+        }
+        for key, root in named.items():
+            for record in self._versions.held(key):
+                if record.root.startswith(root) and self._is_unsent(record) and not self._steps.of(record):
+                    yield record
+
+    def _ends(self, steps: list[Step]) -> Iterator[Record]:
+        """Yield the ends that the bucket lacks, and that need not wait for a successor."""
+        for step in steps:
+            ends = [end for end in step.ended if end.withdrawn and self._contents.sequence(end.key)]
+            if ends := list(filter(self._is_unsent, ends)):
+                is_remnant = self._is_remnant(step, ends[0], steps)
+                yield from (end for end in ends if is_remnant or not self._successors.are_missing(end))
+
+    def _is_remnant(self, step: Step, end: Record, steps: list[Step]) -> bool:
+        """Return whether the bucket has a part of a deleted step, and a whole one with more files."""
+        if step.files or not all(map(self._holders.is_ours_to_write, step.ended)):
+            return False  # The user has kept some of it, or another writer may be uploading the rest.
+        has = self._successors.has_content
+        if self._steps.is_whole(end, has):
+            return False
+        count = sum(map(has, step.ended))
+        stored = ([*filter(has, other.files), *filter(has, other.ended)] for other in steps)
+        return any(len(files) > count and self._steps.is_whole(files[0], has) for files in stored)
+
+    def _is_unsent(self, record: Record) -> bool:
+        """Return whether a record is free to join a turn."""
+        return self._is_due(record) and self._is_missing(record) and record.key.hash not in self._held
+
+    def _is_missing(self, record: Record) -> bool:
+        return self._contents.sequence(record.key) < record.sequence
