@@ -36,6 +36,13 @@ def test_rumor_is_forwarded_immediately_but_not_to_its_sender() -> None:
     assert out == [Send(PEERS[place], News((RECORDS[0].packed,)), LINK) for place in (0, 2, 3)]
 
 
+def test_own_records_that_await_the_next_round_can_be_sent_at_once() -> None:
+    machine = rumors()
+    assert machine.tell(RECORDS[0], 0.0) and not machine.tell(RECORDS[1], 0.0)
+    assert machine.broadcast_own() == [Send(other, News((RECORDS[1].packed,)), LINK) for other in PEERS]
+    assert machine.broadcast_own() == []
+
+
 def test_rumor_is_resent_once_to_new_partners() -> None:
     machine = rumors(fanout=2)
     assert len(machine.tell(RECORDS[0], 0.0, but=PEERS[3])) == 2

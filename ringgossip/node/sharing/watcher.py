@@ -363,6 +363,11 @@ class SharedFolder:
         if states:
             await self.next_scan()
 
+    async def end_replaced(self) -> None:
+        """Let a mirror judge its deleted names now, if it has any."""
+        if self.share.mirror and self._names is not None and self._names.mirror.may_hold_space:
+            await self.next_scan()
+
     async def next_scan(self) -> None:
         """Start a scan, and wait until it is processed."""
         began = trio.current_time()

@@ -31,6 +31,7 @@ from ringgossip.results import DrainResult, SyncResult
 from ringgossip.storage.published.publishing import Progress
 
 _PROGRESS_SECONDS = 0.25
+_ROTATION_POLL = 0.05
 
 
 class SyncVerbs:
@@ -146,6 +147,8 @@ class SyncVerbs:
                     now = trio.current_time()
                     self._engine.perform(drain(max(0.0, end - now), now))
             report = await reply.wait()
+        with trio.move_on_at(end):
+            await self._finish_rotations()
         if unpublished:
             remedy = (
                 "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
@@ -164,6 +167,19 @@ class SyncVerbs:
         )
         not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in unknown)]
         return drain_result(report, unpublished + dropped + changed, not_covered)
+
+    async def _finish_rotations(self) -> None:
+        """Wait until the ends of the saves that the drained ones replace have left.
+
+        A mirror ends step 2 only once step 3 has a copy, which is also when a drain is done. If the machine
+        went while those ends are sent, the other nodes or the bucket would list half of step 2 for good.
+        """
+        engine = self._engine
+        for folder in self._shares.folders():
+            if not engine.closed:
+                await folder.end_replaced()
+        while not engine.closed and engine.core.query.is_ending_names():
+            await trio.sleep(_ROTATION_POLL)
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
         """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""

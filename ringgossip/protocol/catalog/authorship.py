@@ -255,6 +255,10 @@ class Authorship:
         next_ = queue.writing[1] if queue is not None and queue.writing is not None else None
         return next_ is not None and next_.root == record.root and not next_.withdrawn
 
+    def is_signing(self) -> bool:
+        """Return whether any record is being written."""
+        return bool(self._queues)
+
     def withdraw(self, ticket: int, key: ArtifactKey, now: float, end: Life = NO_LIFE) -> Out:
         """Publish a withdrawal of one of our artifacts. A later publication starts a new history.
 

@@ -130,7 +130,7 @@ class Rumors:
             if self._forwarded:
                 return []
             self._forwarded += 1
-            return self._broadcast_own()
+            return self.broadcast_own()
         if but == record.signer and self._members() <= wide:
             return []  # The author broadcasts to all, and the next round covers any peer it missed.
         if self._forwarded >= self._settings.burst:
@@ -144,7 +144,7 @@ class Rumors:
             out += self._send(peer, packed_rumors)
         return out
 
-    def _broadcast_own(self) -> Out:
+    def broadcast_own(self) -> Out:
         """Send the initial broadcast of our own new records."""
         fresh = [rumor for rumor in self._hot.values() if rumor.unsent]
         if not fresh:
@@ -251,7 +251,7 @@ class Rumors:
         if not self._hot:
             return []
         hot = [rumor for rumor in self._hot.values() if not rumor.unsent]
-        out = self._broadcast_own()
+        out = self.broadcast_own()
         if hot:
             out += self._push(hot)
         for prefix, rumor in list(self._hot.items()):
@@ -284,6 +284,10 @@ class Rumors:
     def next_wakeup(self) -> float:
         """Return the time of the next round."""
         return self._next_round
+
+    def has_unsent_end(self) -> bool:
+        """Return whether a withdrawal of ours awaits its initial broadcast."""
+        return any(rumor.unsent and rumor.record.withdrawn for rumor in self._hot.values())
 
     def hot(self) -> int:
         """Return the number of rumors that are still being spread."""

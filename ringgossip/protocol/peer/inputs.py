@@ -133,7 +133,10 @@ class PeerCore:
     def leave(self, now: float) -> list[Effect]:
         """Announce that this node is leaving. The driver stops soon afterwards."""
         m = self.machines
-        return finish(m, m.remembered.store(now) + m.membership.leave(now) + m.serving.account.close(), now)
+        out = m.rumors.broadcast_own()  # Of several records in a row, only the first was sent at once.
+        return finish(
+            m, out + m.remembered.store(now) + m.membership.leave(now) + m.serving.account.close(), now
+        )
 
     def set_seeds(self, source: str, addresses: Iterable[Address], now: float) -> list[Effect]:
         """Replace the seeds that `source` supplies, and dial the new ones. Call it only after `start`."""

@@ -258,6 +258,11 @@ class Queries(MemberQueries):
         """Return whether no living member would refuse games for their suffix, as 0.6.0 does."""
         return all(FORMATS in member.facts.abilities for member in self.members() if member.is_live)
 
+    def is_ending_names(self) -> bool:
+        """Return whether ends may be on their way: being signed, not yet announced, or being uploaded."""
+        m = self._m
+        return m.authorship.is_signing() or m.rumors.has_unsent_end() or m.bucket.uploads.is_ending()
+
     def is_held_elsewhere(self, record: Record) -> bool:
         """Return whether a staying member or the bucket is known to have this version's data."""
         return bool(self._m.guard.other_holders(record) or self._m.placement.in_bucket(record))
