@@ -258,7 +258,10 @@ class Monitor:
             text = f"{spent}: only critical artifacts are uploaded"
             found.append(problem("budget_spent", text, "wait, or raise `budget:` and send SIGHUP"))
         if lost := core.query.lost():
-            text = f"{count_text(lost, 'artifact is', 'artifacts are')} lost"
+            bucket = core.query.bucket(now)
+            may_be_in_bucket = bucket.artifacts and not bucket.readers
+            state = "on no living node, and no member can read the bucket" if may_be_in_bucket else "lost"
+            text = f"{count_text(lost, 'artifact is', 'artifacts are')} {state}"
             found.append(problem("artifacts_lost", text, "`ringgossip artifacts` names them"))
         return list(map(self.gone.with_advice, found))
 

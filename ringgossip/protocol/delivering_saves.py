@@ -111,7 +111,9 @@ class SaveDeliveries:
             return obstacle.is_final
         if not decision.is_torn or decision.record or versions.obtainable.choose(newest.name):
             return False
-        return not self._has_its_author(newest, now) and self._has_alternative(slot, newest, now)
+        if self._has_its_author(newest, now) or self._of_earlier_trainer(slot, newest, now):
+            return False
+        return self._has_alternative(slot, newest, now)
 
     def is_of_a_save(self, record: Record, now: float) -> bool:
         """Return whether a version has partners, and was not saved by this node's own program."""
@@ -261,7 +263,7 @@ class SaveDeliveries:
     def _of_earlier_trainer(self, slot: Slot, newest: Record, now: float) -> Record | None:
         """Return the version that counted before a lost author's, unless that author has a whole save."""
         versions = self._versions(newest, now)
-        if self._query.is_living(newest.origin, now) or versions.obtainable.choose(newest.name):
+        if self._has_its_author(newest, now) or versions.obtainable.choose(newest.name):
             return None
         entry = self._folder.entry(slot)
         if entry is not None and entry.key == newest.key:

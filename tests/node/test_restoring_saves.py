@@ -9,6 +9,9 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from ringgossip.bucket.backend import BucketError
+from ringgossip.bucket.folder import FolderBackend
+from ringgossip.errors import TimedOut
 from ringgossip.protocol.bucket.fetches import Fetches
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Upload
 from ringgossip.protocol.bucket.uploads import Uploads
@@ -88,7 +91,7 @@ def slow(writer: Machine, *names: str):
     return Line(writer, is_slow).installed()
 
 
-async def lose_and_restore(start: Start, first: Machine, *others: Machine) -> list[str]:
+async def lose_and_restore(start: Start, first: Machine, *others: Machine, timeout: float = 200) -> list[str]:
     """Return the files that `wait --all --delivered` names on an empty machine with the keys of `first`."""
     for machine in (first, *others):
         await machine.stop()
@@ -96,7 +99,7 @@ async def lose_and_restore(start: Start, first: Machine, *others: Machine) -> li
     shutil.rmtree(folder := first.work / "models")
     folder.mkdir()
     await start(first)
-    found = await first.peer.wait_for_all("models", timeout=200)
+    found = await first.peer.wait_for_all("models", timeout=timeout)
     return sorted(str(Path(artifact.path).relative_to(folder)) for artifact in found)
 
 
@@ -188,6 +191,18 @@ async def test_drained_trainer_without_keys_has_sent_all_ends(start: Start, a, b
     await b.stop()
     await trio.sleep(10)
     assert listed(a) == step(3)
+
+
+@on(a=MIRROR)
+async def test_what_a_failing_bucket_has_is_not_called_lost(start: Start, a) -> None:
+    await begin(start, a)
+    await save(1, a, a)
+    with patch.object(Fetches, "_start", return_value=[]):
+        with pytest.raises(TimedOut):
+            await lose_and_restore(start, a, timeout=5)
+        with patch.object(FolderBackend, "list", side_effect=BucketError("it is down")):
+            await trio.sleep(60)
+            assert "bucket" in problems(a)["artifacts_lost"]
 
 
 # --- a job on several machines --------------------------------------------------------------------
