@@ -102,6 +102,30 @@ def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, i
     assert has_ended(old_fast) and has_ended(old_slow)
 
 
+@pytest.mark.slow
+def test_end_waits_for_a_successor_of_another_author():
+    world = started(spec("a", replace(KEYS, prune=True)), spec("b"))
+    bucket = bucket_of(world)
+
+    def save(author: int, name: str) -> Record:
+        content = world.next_content(author, "models", name, MB)
+        life = Life(series=mirror_series("models", name))
+        draft = Draft(world.new_number(), "models", name, MB, content.chunk_size, content.root, {}, life=life)
+        world.submit(author, draft, content)
+        world.run(20.0)
+        return world.publications[draft.ticket].record
+
+    old = save(1, "step1/state_1.pt")
+    bucket.bytes_per_second = MB / 200
+    new = save(0, "step2/state_0.pt")
+    end = Life(expired=True, series=old.series, partners=pack_successors(old.name, [SavedFile.of(new)]))
+    world.nodes[1].give(VERB, 0, world.nodes[1].core.expire, old, end)
+    world.run(100.0)
+    assert not bucket.has(new) and not any(key.endswith(".withdrawn") for key in bucket.objects)
+    world.run(800.0)
+    assert bucket.has(new) and not bucket.has(old)
+
+
 def test_file_is_pruned_although_its_uploads_never_pause():
     world = started(spec("a", replace(KEYS, prune=True)), spec("b"))
     bucket = bucket_of(world)

@@ -87,12 +87,19 @@ class Successors:
         return False
 
     def _partners(self, record: Record) -> list[Record]:
-        newest = (self._catalog.get(record.key._replace(name=name)) for name in partners_of(record))
+        newest = (self._partner(record, name) for name in partners_of(record))
         return [
             file
             for file in newest
             if file is not None and (file.withdrawn or not self._catalog.unlisted(file))
         ]
+
+    def _partner(self, record: Record, name: str) -> Record | None:
+        """The successor of one rank's file may be that of another, which was delivered into its folder."""
+        own = self._catalog.get(record.key._replace(name=name))
+        if own is not None or not record.withdrawn:
+            return own
+        return next(iter(self._catalog.named(record.kind, name)), None)
 
     def _has_save(self, files: list[Record]) -> bool:
         """Return whether the bucket has these files, those that they were saved with, and their step."""
