@@ -238,6 +238,16 @@ def test_slow_bucket_gets_whole_steps_of_a_job_and_their_latest(tmp_path: Path, 
     story(tmp_path)
 
 
+@on(a=MIRROR, b=MIRROR)
+async def test_late_end_of_an_old_step_does_not_wait_for_a_slow_upload(start: Start, a, b) -> None:
+    await begin_job(start, a, b, keeps=9)
+    shutil.rmtree(a.work / "models/step-1")
+    await trio.sleep(15)
+    with slow(a, "state_1"):
+        await save(3, a, b, keeps=2)
+        assert await lose_and_restore(start, a, b) == step(2)
+
+
 @pytest.mark.parametrize("interruption", ["outage", "restart"])
 def test_interrupted_step_and_the_next_do_not_look_like_a_smaller_job(tmp_path: Path, interruption) -> None:
     @on(a=MIRROR, b=MIRROR)

@@ -56,6 +56,10 @@ class JointSteps:
         self._waiting: dict[bytes, str] = {}  # key hash -> the job for whose turn it waits
         self.woken: dict[bytes, None] = {}  # key hashes
 
+    def is_busy(self) -> bool:
+        """Return whether any job has a turn."""
+        return bool(self._turns)
+
     def is_waiting(self, key_hash: bytes) -> bool:
         """Return whether an artifact waits for its turn."""
         return key_hash in self._waiting
@@ -71,9 +75,11 @@ class JointSteps:
             job = self._held[key_hash][0]
         elif not self._is_missing(lacking) or (step := self._step_of(lacking)) is None:
             return False
+        elif lacking.withdrawn:
+            job = template(step.folder)
+            if len(self._turns.get(job, ())) != 1:
+                return False  # Its successor decides. Only `latest` must go between the two.
         elif (job := template(step.folder)) not in self._turns:
-            if lacking.withdrawn:
-                return False
             self._begin(job, list(self._steps.like(step.folder).values()), now)
         if job in self._turns and key_hash in self._turns[job][0]:
             return False

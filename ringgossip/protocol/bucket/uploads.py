@@ -178,7 +178,7 @@ class Uploads:
 
     def _worth_rechecking(self) -> list[bytes]:
         """Return the deferred artifacts to decide again after an upload. The others have their deadlines."""
-        if not self._step.files():
+        if not (self._step.files() or self._joint.is_busy()):
             return list(self._deferred)
         # An end waits for a whole step. Checking each after every file is cubic in the number of ranks.
         return [key_hash for key_hash, is_end in self._deferred.items() if not is_end]
