@@ -68,3 +68,8 @@ def newest_until(modified: Mapping[str, int], limit: int) -> str | None:
     """Return the name with the latest time that is not after `limit`. In a tie `step-10` beats `step-9`."""
     early = (name for name, time in modified.items() if time <= limit)
     return max(early, key=lambda name: position_at(modified[name], name), default=None)
+
+
+def is_saved_pointer(record: Record) -> bool:
+    """Return whether a mirror has taken a small file of a save for a pointer (`statements.py`)."""
+    return bool(record.life.partners) and record.life.versions == KEPT_VERSIONS

@@ -160,6 +160,19 @@ async def test_restored_weights_do_not_go_ahead_of_their_optimizer_later(start: 
 
 
 @on(a=MIRROR)
+async def test_any_step_that_a_slow_bucket_completes_has_its_latest(start: Start, a) -> None:
+    await begin(start, a)
+    await save(1, a, a, latest=True)
+    with slow(a, "state_1") as line:
+        for number in range(2, 7):
+            await save(number, a, a, latest=True, keeps=9)
+        line.stuck = [upload for upload in line.stuck if upload.job.record.name == "step-4/state_1"]
+        await line.finish()
+        assert await lose_and_restore(start, a) == ["latest", *step(1), *step(4)]
+    assert (a.work / "models/latest").read_text() == "step-4"
+
+
+@on(a=MIRROR)
 async def test_drain_waits_for_the_ends_of_the_replaced_step(start: Start, a) -> None:
     await begin(start, a)
     await save(1, a, a)

@@ -9,6 +9,7 @@ A hold ends early when it cannot be completed now, so that one bad file never st
 
 from collections.abc import Callable
 
+from ringgossip.content.pointers import is_saved_pointer
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.shards import index_of, shards_of
@@ -58,8 +59,10 @@ class HeldSaves:
         if key_hash in self._saves:
             return
         save = {record.key.hash: record for record in self._visible_save(key_hash)}
-        if all(record.sequence == 1 for record in save.values()):
-            return  # These names may never be reused. Holding each step would defeat a mirror's rotation.
+        if all(record.sequence == 1 or is_saved_pointer(record) for record in save.values()):
+            # These names may never be reused. Holding each step would defeat a mirror's rotation. And each
+            # version of `latest` must go up, because any step may be the one that the bucket gets whole.
+            return
         if any(map(self._catalog.steps.of, save.values())):
             return  # `joint_steps.py` holds it together with the files of the other machines.
         if any(self.version(file) not in (None, record) for file, record in save.items()):

@@ -15,7 +15,7 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from ringgossip.content.pointers import KEPT_VERSIONS, target_of
+from ringgossip.content.pointers import is_saved_pointer, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import save_of
 from ringgossip.events import DrainCompleted
@@ -298,7 +298,8 @@ class Drain:
             return False
         newest = self._context.catalog.get(item.record.key) or item.record
         return any(
-            target_of(record) or save_of(record) or _is_pointer(record) for record in (item.record, newest)
+            target_of(record) or save_of(record) or is_saved_pointer(record)
+            for record in (item.record, newest)
         )
 
     # --- counting ---------------------------------------------------------------------------------
@@ -634,8 +635,3 @@ def _refill(run: _Run) -> None:
             return
         run.window[item] = None
         size += 0 if item.expected else item.record.size
-
-
-def _is_pointer(record: Record) -> bool:
-    """Return whether a mirror has taken a small file of a save for a pointer (`sharing/statements.py`)."""
-    return bool(record.life.partners) and record.life.versions == KEPT_VERSIONS
