@@ -15,7 +15,7 @@ No other rule may block a folder indefinitely. So a file goes ahead of its partn
 
 - the folder has nothing like it, and the cluster has no whole save;
 - its author is alive, and for a minute has not published a partner, or has none to go with a new name;
-  for models, the author must not have restarted since, because it may be back without its disk;
+  but not if that author may have got a model back from the bucket;
 - its partners have failed to keep up for several saves and minutes, as on a slow link.
 """
 
@@ -291,8 +291,9 @@ class SaveDeliveries:
 
         A trainer that is restored from a bucket has its old name, but only the part that had been uploaded.
         """
-        is_same_run = record.kind != "models" or self._query.is_from_present_run(record)
-        return is_same_run and self._query.is_living(record.origin, now)
+        query = self._query
+        has_restarted = record.kind == "models" and not query.is_from_present_run(record)
+        return query.is_living(record.origin, now) and not (has_restarted and query.in_bucket(record))
 
     def _has_alternative(self, slot: Slot, record: Record, now: float) -> bool:
         """Return whether the folder has a file like this one, or is getting one from a whole save."""

@@ -425,3 +425,16 @@ def test_newcomer_gets_the_last_whole_save_if_the_next_trainer_lost_half_of_its_
             await trio.sleep(90)
 
     story(tmp_path)
+
+
+@on_peers()
+async def test_model_arrives_after_a_restart_although_its_unsent_partner_was_deleted(run: Run) -> None:
+    await run.save("step-1/left", "step-1/right")
+    await run.b.stop()
+    await run.save("step-2/left", "step-2/right", rest=10)
+    await run.save(delete="step-2/right", rest=10)
+    await run.a.stop()
+    for machine in (run.a, run.b):
+        await run.nursery.start(machine.run)
+    await trio.sleep(90)
+    assert "step-2/left" in files(run)

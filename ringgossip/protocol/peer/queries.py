@@ -117,6 +117,7 @@ class Queries(MemberQueries):
         self.left_out = m.choice.left_out
         self.is_living = m.choice.is_living
         self.is_from_present_run = m.choice.is_from_present_run
+        self.in_bucket = m.placement.in_bucket
 
         # Our own copies.
         self.holds = m.inventory.holds
