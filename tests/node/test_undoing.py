@@ -93,3 +93,15 @@ async def test_file_that_is_cut_in_every_save_does_not_make_holders_keep_every_s
         await write(run.folder, f"broken-{step}", b"PK\x03\x04 cut")
         await run.save(f"step-{step}", delete=f"step-{step - 1}" if step > 2 else "", rest=70)
     assert [len(await run.a.peer.versions("models", f"step-{step}")) for step in (2, 3, 4)] == [0, 0, 1]
+
+
+@on_peers()
+async def test_what_a_killed_save_has_deleted_outlasts_a_run_that_clears_that_save(run: Run) -> None:
+    await run.save("step-9000", "progress")
+    (run.folder / "step-9000").unlink()
+    await write(run.folder, "progress", b"9100")
+    await write(run.folder, "step-9100", b"PK\x03\x04 cut")
+    await trio.sleep(70)
+    await run.save(delete="step-9100", rest=0)
+    await rotate(run, "step-{}", range(1, 5))
+    assert len(await run.a.peer.versions("models", "step-9000")) == 1

@@ -363,7 +363,7 @@ class Mirror:
         save = self._deleted[verdict.records[0].name].save
         if save is None or save.is_endless:
             return []
-        patterns = {template(record.name) for record in verdict.records}
+        patterns = _patterns(verdict)
         present = (name for name in save.files if name in settling.seen)
         unsent = (name for name in present if self._finished(settling, name) is None)
         alike = (settling.seen[name] for name in unsent if template(name) in patterns)
@@ -373,6 +373,10 @@ class Mirror:
         """Return whether we saw no whole save delete these. We may have been down, or the save killed."""
         deletion = self._deleted[verdict.records[0].name]
         if deletion.save is None or self._unsent_successors(settling, verdict):
+            return True
+        cleared = deletion.save.cut.difference(settling.seen)  # The next run may have deleted the cut files.
+        never_sent = (name for name in cleared if not self._query.named(self._share.kind, name))
+        if not _patterns(verdict).isdisjoint(map(template, never_sent)):
             return True
         if deletion.save.files or deletion.save.sent:
             return False
@@ -608,6 +612,10 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
     keys = {record.key for record in records}
     names = (name for record in records for name in (record.name, *folders_above(record.name)))
     return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
+
+
+def _patterns(verdict: Verdict) -> set[str]:
+    return {template(record.name) for record in verdict.records}
 
 
 def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:
