@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.protocol.core import Cause
+from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.replicas import cleanups, extraction
 from ringgossip.protocol.replicas.guard import Unmet
@@ -193,3 +193,14 @@ def test_collector_takes_another_holders_turn_only_if_it_missed_it_and_has_room(
     node.m.rules.disk = disk
     assert node.m.clean_ups.refusal(versions[14], node.last) == refusal
     assert (node.m.clean_ups._database(node.last.key).not_kept is not None) == (refusal == "disk")
+
+
+def test_collector_does_not_fetch_again_a_turn_that_it_has_evicted():
+    node = Holder(games=10)
+    for _ in range(10):
+        node.roll()
+    node.receive(node.last)
+    node.m.versions.lost(node.first, let_go=True)
+    assert node.m.earlier.wants(node.first)
+    node.m.earlier.removed(RemoveCopy(node.first, Cause.KEEP, "it is beyond `keep:`"))
+    assert not node.m.earlier.wants(node.first)

@@ -17,7 +17,7 @@ from typing import Final
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.descent import Descent, descent
+from ringgossip.content.descent import Descent, deleted_between, descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -429,7 +429,8 @@ class EarlierVersions:
         if newest is None or self._catalog.unlisted(newest) or not is_replicated(record):
             return []
         is_redundant = removal.cause is Cause.REDUNDANT
-        if not is_redundant and descent(record, newest) is Descent.CONTINUES:
+        is_contained = descent(record, newest) is Descent.CONTINUES and not deleted_between(record, newest)
+        if is_contained and not is_redundant:
             return []
         why = _REDUNDANT if is_redundant else _EVICTED
         had = self._had.setdefault(record.key, {})
