@@ -109,7 +109,6 @@ class Verbs:
 
         A job on several machines gets its last whole step back. With `set_aside`, this machine's part of a
         later step is renamed to a hidden backup, and that step ends, so that the program picks the whole one.
-        A later save that was killed on this machine is renamed too.
         """
 
     @immediate()

@@ -220,7 +220,7 @@ def withdraw_command(
 @click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
 @click.option("--delivered", is_flag=True, help="Wait until `deliver:` has placed it, and print that path.")
-@click.option("--set-aside", is_flag=True, help="With --all: hide a last step here that is not whole.")
+@click.option("--set-aside", is_flag=True, help="With --all: hide our part of a step that lacks a machine.")
 @timeout_option
 @data_option
 @json_option

@@ -200,20 +200,19 @@ async def test_deleted_step_comes_back_with_a_warning_until_it_is_expired(start:
         ("s{}", {}),
     ],
 )
-def test_killed_save_of_one_machine_is_named_and_set_aside(tmp_path, folder, stump):
+def test_killed_save_of_one_machine_is_named_but_never_moved(tmp_path, folder, stump):
     @on(a=MIRROR)
     async def story(start: Start, a) -> None:
         for step in (8, 9):
             write(a, f"{folder.format(step)}/model")
             write(a, f"{folder.format(step)}/trainer_state.json", b"{}")
             await until_quiet()
-        whole = models(a)
         (killed := a.work / "models" / folder.format(10)).mkdir()
         for name, content in stump.items():
             write(a, f"{killed.name}/{name}", content)
-        assert f"your program may pick {killed}:" in await warnings(a)
-        assert f"{killed} is now" in await warnings(a, set_aside=True)
-        assert not killed.exists() and models(a) == whole and not await warnings(a)
+        for set_aside in (False, True):
+            assert f"move {killed} away" in await warnings(a, set_aside=set_aside)
+        assert killed.exists()
 
     story(tmp_path)
 

@@ -197,7 +197,7 @@ class WaitForAll:
                                 nursery.start_soon(self._wait, folder, slot)
         if self._first_contact.is_awaited(self._kind):
             raise TimedOut(
-                f"after {timeout:g} s, this node has reached no member that was here before it and read no "
+                "until the timeout, this node has reached no member that was here before it and read no "
                 f"bucket, so it does not know which {self._kind} there are: start such a member; in a new "
                 "cluster, start all `seeds:`; if all is lost, go on without waiting"
             )
@@ -206,7 +206,7 @@ class WaitForAll:
             more = f" (and {len(self._missing) - 1} more)" if len(self._missing) > 1 else ""
             raise (TimedOut if scope.cancelled_caught else OperationFailed)(f"{path}{more} is missing: {why}")
         if scope.cancelled_caught:
-            raise TimedOut(f"after {timeout:g} s, this node is still learning which {self._kind} there are")
+            raise TimedOut(f"at the timeout, this node is still learning which {self._kind} there are")
         return sorted(self._found, key=lambda one: position(one.record))
 
     async def catalog_known(self) -> None:

@@ -1,9 +1,9 @@
 """What `wait --all --delivered` does on a trainer whose folder has a step that is not whole.
 
 That is its own share of a job's broken step, or a save that was killed. The program would resume from it,
-because it has the highest number. No rule may touch a user's files, so they are only named, unless the user
-has given `--set-aside`. That ends nothing in doubt: the step to resume from is in the folder first, and the
-bucket has been read.
+because it has the highest number. No rule may touch a user's files, so they are only named. `--set-aside`
+hides a job's step, but ends nothing in doubt: the step to resume from is in the folder first, and the bucket
+has been read.
 """
 
 import os
@@ -94,8 +94,11 @@ class OwnSteps:
             lambda: {path: why for top in tops for path, why in _partial_folders(top, point, whole)}
         )
 
-    def killed_saves(self, points: list[ResumePoint]) -> dict[Path, str]:
-        """Return the cut or empty steps here that follow the last listed one, in series without a job."""
+    def killed_saves(self, points: list[ResumePoint]) -> list[str]:
+        """Return a warning for each cut or empty step after the last listed one, in series without a job.
+
+        They are never set aside: another program on this machine may be about to finish one.
+        """
         names = [record.name for record in self._query.listed(KIND)] if self._mirrors else []
         last: dict[tuple[str, str], tuple[int, ...]] = {}
         for step in {step for name in names for step in (*numbered_folders(name), name)}:
@@ -108,7 +111,7 @@ class OwnSteps:
                 steps = (step for step in (*numbered_folders(name), name) if _series(step) in last)
                 if later := next((step for step in steps if numbers(step) > last[_series(step)]), None):
                     killed.setdefault(mirror.share.folder / later, f"{name} is not whole ({why})")
-        return killed
+        return [f"{why}, so move {path} away if its save was killed" for path, why in killed.items()]
 
     def unsent_links(self) -> list[str]:
         """Return a warning for each symlink that the other machines of a job do not get."""

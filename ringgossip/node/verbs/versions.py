@@ -197,7 +197,7 @@ class VersionVerbs:
         there = await waiting.run(_until(deadline))
         for found in there:
             own.require_whole(found.record, found.path)
-        about_folder = await self._killed_saves(steps, [point for point, _ in resumed], set_aside)
+        about_folder = steps.killed_saves([point for point, _ in resumed])
         for series in own.step_folders({found.path: found.record for found in there}):
             await self._engine.pools.index.call(partial(touch_newest, series))
         thinner = thinner_saves(found.record for found in there if kind == "models")
@@ -205,7 +205,7 @@ class VersionVerbs:
         about_steps |= {
             found.record: (
                 f"{found.path} was saved with {step}, which is not whole; before you resume from "
-                f"{point.step.folder}, correct that file on the machine that wrote it"
+                f"{point.step.folder}, correct that file on a machine of the job"
             )
             for point, _ in resumed
             for found in there
@@ -273,13 +273,6 @@ class VersionVerbs:
             if await self._take_back(steps, path, later, point, deadline):
                 notes.append(f"{path} is back as it was in {point.step.folder}")
         return notes + _renamed(await steps.set_aside(point, list(here), deadline))
-
-    async def _killed_saves(self, steps: OwnSteps, points: list[ResumePoint], set_aside: bool) -> list[str]:
-        """Deal with the saves that never left this machine, and return what the user must know."""
-        here = steps.killed_saves(points)
-        if not set_aside:
-            return [*here.values(), *_may_be_picked(here)]
-        return [*here.values(), *_renamed({path: await steps.rename(path) for path in here})]
 
     async def _take_back(
         self, steps: OwnSteps, path: Path, later: Record, point: ResumePoint, deadline: float

@@ -131,7 +131,8 @@ def thinner_saves(models: Iterable[Record]) -> dict[Record, str]:
     """
     by_step: dict[tuple[str, tuple[int, ...]], list[Record]] = {}
     for record in models:
-        folder = "".join(numbered_folders(record.name)[-1:])
+        # A folder that is one artifact is a step itself. The `seed2/` above it is a run.
+        folder = "" if record.is_folder else "".join(numbered_folders(record.name)[-1:])
         if step := numbers(folder or record.name):
             by_step.setdefault((template(folder), step), []).append(record)
     series: dict[str, list[list[Record]]] = {}
