@@ -160,6 +160,17 @@ async def test_every_machine_warns_of_a_file_that_cannot_go_back(start: Start, a
 
 
 @on(a=MIRROR, b=MIRROR)
+async def test_pointer_that_has_left_with_a_whole_and_a_broken_step_is_reported(start: Start, a, b) -> None:
+    await save(1, a, b, latest=b"step-1")
+    await save(2, None, b)
+    await b.stop()
+    for name in (*JOB.files(2, 0), *JOB.files(3, 0)):
+        write(a, name)
+    await save(3, a, None, latest=b"step-3")
+    assert "latest was saved with step-3/" in await warnings(a, set_aside=True)
+
+
+@on(a=MIRROR, b=MIRROR)
 async def test_smaller_step_is_reported_however_many_follow_the_last_full_one(start: Start, a, b) -> None:
     await save(1, a, b)
     for step in (2, 3, 4):

@@ -205,7 +205,7 @@ class VersionVerbs:
         about_steps |= {
             found.record: (
                 f"{found.path} was saved with {step}, which is not whole; before you resume from "
-                f"{point.step.folder}, correct that file on a machine of the job"
+                f"{point.step.folder}, check that file, and correct it on a machine of the job"
             )
             for point, _ in resumed
             for found in there
@@ -281,7 +281,7 @@ class VersionVerbs:
         kind, _, name = later.key
         for version, _ in await self._engine.request(VersionsRequest(kind, name, None)):
             names_step = any(partner.startswith(point.step.folder) for partner in partners_of(version))
-            if names_step or is_content_at(point.step, name, version.root):
+            if version.root != later.root and (names_step or is_content_at(point.step, name, version.root)):
                 if self._query.is_ours(later) and await trio.Path(path).exists():
                     await steps.rename(path)
                 # The job will save the same step again, and then write the same bytes into `latest`.

@@ -73,7 +73,10 @@ def resume_points(steps: Steps, is_lost: Callable[[Record], bool]) -> Iterator[R
 
 
 def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
-    """Return the broken or ended step for which a file such as `latest` was overwritten; empty if none."""
+    """Return the broken or ended step that a file such as `latest` has left with; empty if none.
+
+    If it has left with the whole step too, nothing shows which of the two it names.
+    """
     if record.sequence <= record.life.since + 1 or record.life.published_at <= point.step.time[0]:
         return ""
     pattern = template(point.step.folder)
@@ -82,7 +85,7 @@ def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
         return [folder for folder in numbered_folders(name) if template(folder) == pattern]
 
     folders = {folder for name in partners_of(record) for folder in steps_above(name)}
-    if steps_above(record.name) or point.step.folder in folders:
+    if steps_above(record.name):
         return ""
     later = (folder for folder in folders if numbers(folder) > numbers(point.step.folder))
     ended = {folder for folder in later if not steps.inside(folder)}
