@@ -555,7 +555,7 @@ class Mirror:
             text = f"names that this node has published stay although {folder} lacks them: {_some(names)}"
             flag = f"--deliver {self._share.kind}={shlex.quote(str(folder))}"
             remedy = (
-                f"after a restore they may be your newest, and `{flag}` brings them back; otherwise "
+                f"after a restore they may be your newest, and `{flag}` brings whole saves back; otherwise "
                 f"`ringgossip pin` those that you need or have offloaded; for the rest, {self._remedy()}"
             )
             yield problem("left_behind", text, remedy)
