@@ -105,3 +105,14 @@ async def test_what_a_killed_save_has_deleted_outlasts_a_run_that_clears_that_sa
     await run.save(delete="step-9100", rest=0)
     await rotate(run, "step-{}", range(1, 5))
     assert len(await run.a.peer.versions("models", "step-9000")) == 1
+
+
+@on_peers()
+async def test_rollback_in_the_moment_after_a_rotation_stays(run: Run) -> None:
+    await run.save("step-1")
+    await run.save("step-2", delete="step-1", rest=0)
+    while "step-1" in run.listed():
+        await trio.sleep(0.01)
+    await run.a.peer.rollback("models", "step-1", to=1)
+    await trio.sleep(2 * REST)
+    assert run.delivered() == {"step-1", "step-2"}

@@ -36,7 +36,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import is_mirrored, mirror_series, template
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey, Life, Record, series_id
+from ringgossip.content.record import ArtifactKey, Life, Record, publication_of, series_id
 from ringgossip.content.saves import MAX_NAMED, SavedFile, pack_successors
 from ringgossip.content.steps import Step
 from ringgossip.kinds import KINDS
@@ -79,11 +79,16 @@ class Decisions(NamedTuple):
 @dataclass(slots=True)
 class _Deletion:
     at: float
-    root: bytes
+    record: Record
     used_at: float  # when our copy was last found not to be idle
     was_held: bool  # We still had it, so we have been running since its deletion, and know who else has it.
     save: Save | None  # the one that it is part of, which may have no files; None while the peer was down
     replaced_by: list[Record] = field(default_factory=list)  # by bytes
+
+    def is_of(self, listed: Record) -> bool:
+        """Return False if the name has come from elsewhere since, or has ended and was rolled back."""
+        is_brought_back = is_rollback(listed) and publication_of(listed) != publication_of(self.record)
+        return listed.root == self.record.root and not is_brought_back
 
     @property
     def moment(self) -> float:
@@ -217,7 +222,7 @@ class Mirror:
         records = []
         for name, deletion in list(self._deleted.items()):
             record = self._record_of(name)
-            if record is None or record.root != deletion.root:  # It has ended, or came from elsewhere since.
+            if record is None or not deletion.is_of(record):
                 del self._deleted[name]
             elif not self._is_protected(record):
                 records.append(record)
@@ -275,7 +280,7 @@ class Mirror:
             self._additions.note(record)
             self._deleted[name] = _Deletion(
                 at=now,
-                root=record.root,
+                record=record,
                 used_at=now,
                 was_held=self._query.holds(record),
                 save=None if name in self._not_found_yet else save,
