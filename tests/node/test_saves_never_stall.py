@@ -417,7 +417,7 @@ def test_newcomer_gets_the_last_whole_save_if_the_next_trainer_lost_half_of_its_
                 await trainer.stop()
         await trio.sleep(30)
         await start(d)
-        await trio.sleep(40)
+        assert any(artifact.warning for artifact in await d.peer.wait_for_all("models", timeout=50))
         for _ in range(2):
             for reader in (c, d):
                 paths = (reader.work / "models" / name.format(2) for name in names)

@@ -294,6 +294,10 @@ class Destination:
             entry = entries.get(path)
             if entry is not None and (slot := self.planner.slot_of(entry.key)) and slot not in self._pending:
                 self.planner.mark(slot)
+        query = self.planner.query
+        for slot in self._waiters:  # No event reports a loss from before this node joined.
+            if query.counting_of(query.rivals(slot)) is None:
+                self.planner.mark(slot)
         self.planner.check_authors(trio.current_time())
 
     async def _deliver_batch(self, files: DeliveryFolder) -> float:

@@ -240,11 +240,13 @@ class WaitForAll:
         return step is not None and bool(self._broken[step])
 
     def _excuse_superseded(self) -> None:
-        """Turn each lost checkpoint into a warning on a later one that is here."""
+        """Turn each lost checkpoint into a warning on a later one that is here, or on the last whole save."""
         for path, lost in self._lost.items():
             for index, found in enumerate(self._found):
-                if _supersedes(found.record, lost):
-                    warning = f"no living node holds {path}, but {found.path} is later"
+                is_later = _supersedes(found.record, lost)
+                if is_later or (self._query.is_lost(lost) and _is_of_the_save_before(found.record, lost)):
+                    which = "is later" if is_later else "is of an earlier save"
+                    warning = f"no living node holds {path}, but {found.path} {which}"
                     self._found[index] = found._replace(
                         warning="; ".join(filter(None, [found.warning, warning]))
                     )
@@ -309,3 +311,10 @@ def _supersedes(later: Record, lost: Record) -> bool:
     if later.origin == lost.origin:
         return later.life.published_at > lost.life.published_at
     return later.life.saved_at > lost.life.published_at
+
+
+def _is_of_the_save_before(earlier: Record, lost: Record) -> bool:
+    """A trainer that is lost while it sends a save must not keep its replacement from starting."""
+    is_alike = template(earlier.name) == template(lost.name) and numbers(earlier.name) < numbers(lost.name)
+    is_of_a_save = lost.kind == "models" and bool(lost.life.partners)
+    return is_of_a_save and is_alike and earlier.life.published_at < lost.life.published_at
