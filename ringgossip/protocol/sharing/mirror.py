@@ -116,6 +116,7 @@ class Mirror:
         self._partly_deleted: list[str] = []  # checkpoint folders
         self._not_found_yet: set[str] = set()  # published by an earlier run, and in no scan since
         self._additions = Additions()
+        self._current_save: Save | None = None
         self._due = -math.inf
         self.is_tight = False
         self.needed_shares: set[Record] = set()  # deleted, and no later step of their job is safe yet
@@ -248,6 +249,7 @@ class Mirror:
         save: Save | None = None,
     ) -> Decisions:
         """Take the `absent` names that do not exist, the free bytes of the disk, and the current save."""
+        self._current_save = save
         if missing:
             self._note_deletions(missing, save or Save(), now)
         if self._share.mirror:
@@ -466,7 +468,8 @@ class Mirror:
 
     def _may_end(self, settling: Settling, verdict: Verdict, now: float) -> bool:
         # A program that deletes first may yet be killed. Holders then keep what it has deleted for longer.
-        unsent = self._unsent_successors(settling, verdict)
+        is_saving = self._deleted[verdict.records[0].name].save is self._current_save
+        unsent = self._unsent_successors(settling, verdict) if is_saving else ()
         if any(now < seen.since + LONGEST_WAIT for seen in unsent):
             return False
         if verdict.standing is Standing.REPLACED and self._is_rotation(verdict):
