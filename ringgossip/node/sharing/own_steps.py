@@ -194,14 +194,19 @@ class OwnSteps:
             content = earlier_pointer(await call(path.read_bytes), later, broken, point.step)
             if content is None:
                 return False
-            await self.rename(path)
-            await call(partial(path.write_bytes, content))
+            await call(partial(_replace, path, content))
         except FileNotFoundError:
             return False
         except OSError as error:
             raise store_error(error, f"{path} cannot be given its earlier content") from None
         await self._mirrors[0].flush(deadline)
         return True
+
+
+def _replace(path: Path, content: bytes) -> None:
+    """Blocks. A scan that found the file deleted would count its new content as part of the broken save."""
+    set_aside(path)
+    path.write_bytes(content)
 
 
 def _series(step: str) -> tuple[str, str]:
