@@ -365,25 +365,28 @@ class Mirror:
             is_copied=self._is_copied(record),
         )
 
-    def _unsent_successors(self, settling: Settling, verdict: Verdict) -> list[Seen]:
-        """Return the files like the deleted ones that the same save has written, and has yet to send."""
+    def _is_saving(self, settling: Settling, verdict: Verdict, now: float) -> bool:
+        """Return whether the save that has deleted these has yet to send the files that it writes instead."""
         save = self._deleted[verdict.records[0].name].save
-        if save is None or save.is_endless:
-            return []
-        patterns = _patterns(verdict)
-        present = (name for name in save.files if name in settling.seen)
-        unsent = (name for name in present if self._finished(settling, name) is None)
-        alike = (settling.seen[name] for name in unsent if template(name) in patterns)
-        return [seen for seen in alike if seen.since <= save.changed_at]
+        if save is None or save is not self._current_save or save.is_endless:
+            return False
+        alike = (name for name in _like_deleted(save.files, verdict) if name in settling.seen)
+        unsent = (name for name in alike if self._finished(settling, name) is None)
+        return now < save.changed_at + LONGEST_WAIT and any(unsent)
+
+    def _was_killed(self, settling: Settling, save: Save, verdict: Verdict) -> bool:
+        """Return whether a save has left a cut file in place of the deleted ones, and sent none like them."""
+        cut = (settling.seen.get(name) for name in _like_deleted(save.cut, verdict))
+        # The next run may have deleted that file. If it has changed since, its writer had only paused.
+        if not any(seen is None or seen.since <= save.changed_at for seen in cut):
+            return False
+        alike = _like_deleted({*save.files, *save.sent}, verdict)
+        return not any(self._query.named(self._share.kind, name) for name in alike)
 
     def _is_outside_a_save(self, settling: Settling, verdict: Verdict) -> bool:
         """Return whether we saw no whole save delete these. We may have been down, or the save killed."""
         deletion = self._deleted[verdict.records[0].name]
-        if deletion.save is None or self._unsent_successors(settling, verdict):
-            return True
-        cleared = deletion.save.cut.difference(settling.seen)  # The next run may have deleted the cut files.
-        never_sent = (name for name in cleared if not self._query.named(self._share.kind, name))
-        if not _patterns(verdict).isdisjoint(map(template, never_sent)):
+        if deletion.save is None or self._was_killed(settling, deletion.save, verdict):
             return True
         if deletion.save.files or deletion.save.sent:
             return False
@@ -468,9 +471,7 @@ class Mirror:
 
     def _may_end(self, settling: Settling, verdict: Verdict, now: float) -> bool:
         # A program that deletes first may yet be killed. Holders then keep what it has deleted for longer.
-        is_saving = self._deleted[verdict.records[0].name].save is self._current_save
-        unsent = self._unsent_successors(settling, verdict) if is_saving else ()
-        if any(now < seen.since + LONGEST_WAIT for seen in unsent):
+        if self._is_saving(settling, verdict, now):
             return False
         if verdict.standing is Standing.REPLACED and self._is_rotation(verdict):
             return True
@@ -622,8 +623,9 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
     return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
 
 
-def _patterns(verdict: Verdict) -> set[str]:
-    return {template(record.name) for record in verdict.records}
+def _like_deleted(names: Iterable[str], verdict: Verdict) -> list[str]:
+    patterns = {template(record.name) for record in verdict.records}
+    return [name for name in names if template(name) in patterns]
 
 
 def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:
