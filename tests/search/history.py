@@ -17,6 +17,7 @@ from tests.search.files import number
 # A lifetime that is raised later than this many seconds before its end may have ended on other nodes.
 _NOTICE = 8.0
 _SETTLING = 6.0  # seconds until a finished file is published
+_ONE_SAVE = 60.0  # seconds for which changes without a quiet moment are one save
 EXTRACTION = "extraction"  # Vouches like a command, and also for deleted games.
 
 
@@ -64,8 +65,9 @@ class History:
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte
         self.handled: set[str] = set()  # the names that a user has withdrawn, pinned or offloaded
         self.results: set[Path] = set()  # the files that readers have added, and not deleted
-        # What a killed save has deleted, or a peer has missed at its start. Rule 6 keeps all of it.
-        self.deleted_outside_a_save: set[str] = set()
+        self.missed_at_a_start: set[str] = set()  # listed names that their author's folder lacked then
+        self.deleted_at: dict[str, float] = {}  # by name
+        self.killed_at: list[float] = []  # the saves that did not finish
         self.stopped_at: dict[str, float] = {}  # by node; infinite while its peer runs
         self.findings: list[Finding] = []
         self.reached: Counter[str] = Counter()
@@ -83,6 +85,12 @@ class History:
             for label, item in self.items.items()
             if any(had == name and machine in (None, where) for where, had in item.names)
         }
+
+    def is_rotation(self, name: str) -> bool:
+        """Return False if no whole save may have deleted a name. Rule 6 then keeps it for a week."""
+        at = self.deleted_at.get(name, math.inf)
+        is_near_a_kill = any(abs(at - killed_at) < _ONE_SAVE for killed_at in self.killed_at)
+        return name not in self.missed_at_a_start and not is_near_a_kill
 
     def may_be_one_save(self, names: set[str]) -> bool:
         """Return whether these checkpoints were all saved within the settle time of one moment."""

@@ -185,7 +185,7 @@ class Machine:
                         known.name.partition("/")[0] for known in peer.artifacts("models", origin=peer.name)
                     }
                     present = {path.name for path in (self.work / "models").iterdir()}
-                    self._history.deleted_outside_a_save |= listed - present
+                    self._history.missed_at_a_start |= listed - present
                     self.opened(peer)
                     task_status.started()
                     async with peer.listen(opening=True) as events:

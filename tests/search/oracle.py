@@ -320,7 +320,8 @@ class Oracle:
         }
         undoable = _set_aside(machine, known)
         for names in undoable.values():
-            if not self._history.may_be_one_save(rotated := names - self._history.deleted_outside_a_save):
+            rotated = set(filter(self._history.is_rotation, names))
+            if not self._history.may_be_one_save(rotated):
                 yield Finding(
                     "more than one step is kept", machine.name, min(rotated), f"{len(rotated)} names"
                 )

@@ -137,6 +137,7 @@ class Steps:
         if machine.inbox == machine.work:
             machine.taken |= labels_in(path)
         self._history.results.discard(path / RESULT)
+        self._history.deleted_at[path.name] = trio.current_time()
         with self._destroying(path):
             remove(path)
             remove(Path(f"{path}{SIDECAR}"))
@@ -151,6 +152,8 @@ class Steps:
             self._delete(machine, _path(machine, keys))
         if "rotate" in keys and keys.get("delete_first"):  # as accelerate does
             self._rotate(machine, keys, keys["rotate"] - 1)
+        if keys.get("how") in ACCIDENTS:
+            self._history.killed_at.append(trio.current_time())
         await machine.programs.save(_path(machine, keys), keys)
         if keys.get("tag") and keys.get("how") not in ACCIDENTS:
             await machine.programs.tag(_path(machine, keys))
@@ -174,8 +177,6 @@ class Steps:
             if "size" in keys and not all(labels_in(old) & labels_in(one) for one in self._others(machine)):
                 self._reached["rotation outran the link"] += 1
             machine.rotated |= labels_in(old) & machine.programs.labels
-            if keys.get("how") in ACCIDENTS:
-                self._history.deleted_outside_a_save.add(old.name)
             self._delete(machine, old)
 
     async def play(self, machine: Machine, keys: Data) -> None:
