@@ -197,7 +197,7 @@ class WaitForAll:
                                 nursery.start_soon(self._wait, folder, slot)
         if self._first_contact.is_awaited(self._kind):
             raise TimedOut(
-                "until the timeout, this node has reached no member that was here before it and read no "
+                "at the timeout, this node has reached no member that was here before it and read no "
                 f"bucket, so it does not know which {self._kind} there are: start such a member; in a new "
                 "cluster, start all `seeds:`; if all is lost, go on without waiting"
             )
@@ -314,7 +314,7 @@ def _supersedes(later: Record, lost: Record) -> bool:
 
 
 def _is_of_the_save_before(earlier: Record, lost: Record) -> bool:
-    """A trainer that is lost while it sends a save must not keep its replacement from starting."""
+    """Return whether a replacement trainer can resume from `earlier`, if a part of the next save is lost."""
     is_alike = template(earlier.name) == template(lost.name) and numbers(earlier.name) < numbers(lost.name)
     is_of_a_save = lost.kind == "models" and bool(lost.life.partners)
     return is_of_a_save and is_alike and earlier.life.published_at < lost.life.published_at

@@ -172,7 +172,7 @@ class SyncVerbs:
         """Wait until the ends of the saves that the drained ones replace have left.
 
         A mirror ends step 2 only once step 3 has a copy, which is also when a drain is done. If the machine
-        went while those ends are sent, the other nodes or the bucket would list half of step 2 for good.
+        stopped while those ends are sent, the other nodes or the bucket would go on listing half of step 2.
         """
         engine = self._engine
         for folder in self._shares.folders():

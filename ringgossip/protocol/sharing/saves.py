@@ -305,7 +305,7 @@ class Saves:
             self._unsent |= dict.fromkeys(files, Save(files=files, sent=sent, is_preexisting=True))
 
     def _saves_among(self, names: list[str]) -> list[list[str]]:
-        """A time shows when a file was finished, so a gap may be the writing of a usual file."""
+        """Group files by their times. A long gap splits no save that still lacks its usual files."""
         saves: list[list[str]] = []
         for later in by_quiet_moments({name: self._settling.modified(name) for name in names}, self._settle):
             shape = shape_of(self._paths(saves[-1] if saves else ()))
