@@ -215,7 +215,7 @@ class Oracle:
             raise Violation("space_returns", "a version that `versions` keeps was removed", what)
         is_undoable = all(one.records[-1].life.undoable for one in successors)
         is_previous = len({one.root for one in rest}) == 1 and rest[0].sequence > record.sequence
-        if is_undoable and is_previous and not (may_go or here.is_short_of_room):
+        if is_undoable and is_previous and not (may_go or is_surplus_backup or here.is_short_of_room):
             raise Violation("nothing_lost", "the previous version of a shared model was removed", what)
 
     def _expired_by_count(self, here: Machine, record: Record, what: str) -> None:
