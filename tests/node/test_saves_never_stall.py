@@ -218,6 +218,19 @@ async def test_cut_file_of_an_old_step_holds_back_no_complete_save(run: Run) -> 
 
 
 @on_peers()
+async def test_killed_save_stays_although_it_began_right_after_a_whole_one(run: Run) -> None:
+    names = ("left-{}", "right-{}")
+    await teach(run, names=names)
+    await save_pair(run, 2, names=names)
+    await trio.sleep(0.1)
+    await save_pair(run, 3, names=names[:1])
+    await trio.sleep(0.1)
+    await write(run.folder, "right-3", b"")
+    await trio.sleep(REST)
+    assert files(run) == {"left-1", "right-1", "left-2", "right-2"}
+
+
+@on_peers()
 async def test_best_model_that_follows_its_save_helps_to_replace_the_last_one(run: Run) -> None:
     await run.save("epoch-1", "best-1")
     await run.save("epoch-2")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.protocol.sharing.usual import Usual, shape_of
+from ringgossip.protocol.sharing.usual import Usual, last_part, shape_of
 
 FULL = "step-1/rank0 step-1/rank1 latest"
 THIN = "step-2/rank0"
@@ -37,3 +37,18 @@ def test_occasional_file_is_not_usual_but_has_usual_partners():
     usual = taught("last", "last best", "last", "last best")
     assert usual.beside(["last"]) == shape_of(["last"])
     assert usual.beside(["best"]) == shape_of(["last", "best"])
+
+
+@pytest.mark.parametrize(
+    ("written", "part"),
+    [
+        ("a1 b1 c", ""),
+        ("a1 b1 c a2", "a2"),
+        ("a1 b1 a2 b2", "a2 b2"),  # The next save has overwritten `c`.
+        ("a1 notes b1", "a1 b1"),
+        ("", ""),
+    ],
+)
+def test_last_part_is_what_follows_the_last_whole_save(written: str, part: str) -> None:
+    files = {name: shape_of([name]) for name in written.split()}
+    assert last_part(files, shape_of(["a0", "b0", "c"])) == set(part.split())

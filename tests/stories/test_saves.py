@@ -104,6 +104,29 @@ def test_cut_file_holds_the_unsent_save_whose_file_it_has_overwritten() -> None:
     assert delivered(ending) == []
 
 
+def test_killed_save_stays_although_the_restarted_program_saves_at_once() -> None:
+    files = 'by: a, size: 4 KiB, files: ["model-{n}", "state-{n}"], writing: 0.5, pause: 0.3'
+    ending = play(f"""
+        {PEERS}
+        workload:
+          - checkpoints: {{{files}, at: 5, every: 12}}
+          - kill: {{by: a, at: 19.3, seconds: 1, skip: true}}
+    """)
+    assert delivered(ending) == ["a/model-1@1", "a/model-3@1", "a/state-1@1", "a/state-3@1"]
+
+
+def test_time_that_a_file_was_held_does_not_make_the_next_save_overdue() -> None:
+    files = 'by: a, size: 4 KiB, files: [config, "{word}/model", "{word}/state"], writing: 3, saves: 1'
+    ending = play(f"""
+        {PEERS}
+        safety: 110
+        workload:
+          - checkpoints: {{{files}, at: 5.5}}
+          - kill: {{by: a, at: 10, seconds: 70}}
+    """)
+    assert [name.rpartition("/")[2] for name in delivered(ending)].count("state@1") == 1
+
+
 def test_saves_from_before_the_start_teach_what_a_cut_file_holds() -> None:
     files = 'files: ["s-{n}/r0", "s-{n}/r1", "s-{n}/r2"], size: 4 KiB, saves: 4, every: 7'
     ending = play(f"""

@@ -34,7 +34,7 @@ from ringgossip.protocol.sharing.folders import PARTLY_DELETED
 from ringgossip.protocol.sharing.reading import Evidence, Reading
 from ringgossip.protocol.sharing.rhythm import Rhythm
 from ringgossip.protocol.sharing.settling import Settling
-from ringgossip.protocol.sharing.usual import MAX_PATTERNS, Shape, Usual, shape_of, total
+from ringgossip.protocol.sharing.usual import MAX_PATTERNS, Shape, Usual, last_part, shape_of, total
 
 LONGEST_WAIT: Final = 60.0
 # The files of a larger save travel one by one. Nothing is sent until all are hashed, and with thousands the
@@ -105,6 +105,7 @@ class Saves:
         self._last_sent = Save()
         self.last_published = Save()
         self._held: dict[str, str] = {}  # name -> the cut file
+        self._released_at = -math.inf  # when a file last ceased to be held
         self.held: dict[str, str] = {}  # name -> reason, for `status`
         self.waiting: dict[str, str] = {}
 
@@ -118,7 +119,9 @@ class Saves:
         self._observe(now)
         if self._unsent.keys().isdisjoint(self._last_sent.sent):
             self.last_published = self._last_sent
-        self._held = self._held_by_cut_files()
+        was_held, self._held = self._held, self._held_by_cut_files()
+        if was_held.keys() - self._held.keys():
+            self._released_at = now
         self.held = {
             name: f"it was saved with {cut}, which is cut; to send it anyway, publish it"
             for name, cut in self._held.items()
@@ -454,7 +457,8 @@ class Saves:
         is_draining = self._settling.flushed_at >= oldest and now >= self._settling.flushed_at + self._settle
         is_never_quiet = now - self.current.changed_at < self._settle
         # On a busy machine, each scan may come so late that it seems to begin a new save.
-        began_at = min(self.current.began_at, oldest)
+        # But the time for which a cut file has held another one says nothing about the next save.
+        began_at = min(self.current.began_at, max(oldest, self._released_at))
         is_late = now >= max(began_at + LONGEST_WAIT, self._last_sent.sent_at + self._settle)
         return is_never_quiet and (is_draining or is_late)
 
@@ -510,24 +514,41 @@ class Saves:
             if cut not in save.files:
                 continue
             save.cut.add(cut)
-            partners = self._partners_of_cut(cut, save)
-            for name, own in self._unsent.items():
-                # An earlier save that has yet to leave may have lost a file to this one.
-                is_partner = cut in own.files and not partners.isdisjoint(own.files.get(name, ()))
-                if is_partner and not self._is_cut(name):
-                    held[name] = cut
+            held |= dict.fromkeys(filterfalse(self._is_cut, self._partners_of_cut(cut, save)), cut)
         return held
 
-    def _partners_of_cut(self, cut: str, save: Save) -> set[str]:
+    def _partners_of_cut(self, cut: str, save: Save) -> list[str]:
         """Without an example, a cut file holds all of its save. Only once: it may be cut in every save."""
         if not self._has_read_catalog:
             self._read_catalog()
         if usual := self._usual.beside(save.files[cut]):
-            rest = total(shape for name, shape in save.files.items() if not self._is_cut(name))
-            return set() if usual <= rest else set(usual)  # It may be what is left of an earlier step.
+            rest = {name: shape for name, shape in save.files.items() if not self._is_cut(name)}
+            if usual <= total(rest.values()):
+                return self._left_over_before(cut, rest, usual)
+            return self._unsent_beside(cut, usual)
         first = self._first_cuts.get(template(cut), save)
         put_newest(self._first_cuts, template(cut), first, MAX_PATTERNS)
-        return set(save.shape) if first is save else set()
+        return self._unsent_beside(cut, save.shape) if first is save else []
+
+    def _unsent_beside(self, cut: str, patterns: Shape) -> list[str]:
+        """Include an earlier save that has yet to leave, and has lost this file to the later one."""
+        return [
+            name
+            for name, save in self._unsent.items()
+            if cut in save.files and not patterns.keys().isdisjoint(save.files.get(name, ()))
+        ]
+
+    def _left_over_before(self, cut: str, rest: Mapping[str, Shape], usual: Shape) -> list[str]:
+        """Return the files of a killed save that no quiet moment separates from a whole one.
+
+        A program that saves often is killed in step 3 just after step 2, or is restarted at once and saves
+        step 4. Those steps must leave. What remains of step 3 was written last before the cut file.
+        """
+        modified = self._settling.modified
+        before = [name for name in rest if name in self._states and modified(name) <= modified(cut)]
+        left_over = last_part({name: rest[name] for name in sorted(before, key=modified)}, usual)
+        others = total(shape for name, shape in rest.items() if name not in left_over)
+        return [name for name in left_over if name in self._unsent] if usual <= others else []
 
 
 def _within_limit(batch: Batch, now: float) -> list[Batch]:

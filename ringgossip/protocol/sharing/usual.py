@@ -6,7 +6,7 @@ A single thinner save teaches nothing: otherwise one killed save would make the 
 """
 
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
@@ -29,6 +29,23 @@ def total(shapes: Iterable[Shape]) -> Shape:
     for shape in shapes:
         added.update(shape)
     return added
+
+
+def last_part(files: Mapping[str, Shape], usual: Shape) -> set[str]:
+    """Divide the usual ones among these files into saves, in their order. Return the last, if it is partial.
+
+    A save also ends when a pattern exceeds its usual count: the next one may have overwritten what it lacks.
+    """
+    part: set[str] = set()
+    lacking = usual.copy()
+    for name, shape in files.items():
+        if usual.keys().isdisjoint(shape):
+            continue
+        if lacking.keys().isdisjoint(shape):
+            part, lacking = set(), usual.copy()
+        part.add(name)
+        lacking -= shape
+    return part if lacking else set()
 
 
 class Usual:
