@@ -75,6 +75,16 @@ async def test_what_was_deleted_while_the_peer_was_down_outlasts_later_rotations
 
 
 @on_peers()
+async def test_all_that_was_cleared_just_before_a_new_run_outlasts_its_rotations(run: Run) -> None:
+    await run.save("step-8000")
+    await run.save("step-9000", rest=70)
+    await run.save(delete="step-8000 step-9000", rest=10)
+    await rotate(run, "step-{}", range(1, 5))
+    kept = [len(await run.a.peer.versions("models", f"step-{step}")) for step in (8000, 9000, 2, 3)]
+    assert kept == [1, 1, 0, 1]
+
+
+@on_peers()
 async def test_what_a_killed_save_has_deleted_outlasts_the_rotations_of_another_model(run: Run) -> None:
     await run.save("2p-step-8")
     await run.save("4p-step-1")

@@ -66,6 +66,7 @@ class History:
         self.handled: set[str] = set()  # the names that a user has withdrawn, pinned or offloaded
         self.results: set[Path] = set()  # the files that readers have added, and not deleted
         self.missed_at_a_start: set[str] = set()  # listed names that their author's folder lacked then
+        self.cleared: set[str] = set()  # the names that a user has deleted together with all others
         self.deleted_at: dict[str, float] = {}  # by name
         self.killed_at: list[float] = []  # the saves that did not finish
         self.stopped_at: dict[str, float] = {}  # by node; infinite while its peer runs
@@ -90,7 +91,7 @@ class History:
         """Return False if no whole save may have deleted a name. Rule 6 then keeps it for a week."""
         at = self.deleted_at.get(name, math.inf)
         is_near_a_kill = any(abs(at - killed_at) < _ONE_SAVE for killed_at in self.killed_at)
-        return name not in self.missed_at_a_start and not is_near_a_kill
+        return name not in self.missed_at_a_start | self.cleared and not is_near_a_kill
 
     def may_be_one_save(self, names: set[str]) -> bool:
         """Return whether these checkpoints were all saved within the settle time of one moment."""

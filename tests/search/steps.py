@@ -224,6 +224,7 @@ class Steps:
         """Delete every checkpoint. Those that other nodes have must stay there."""
         for path in machine.programs.checkpoints():
             self._history.vouch("clear", machine.name, labels_in(path) & labels_in(*self._others(machine)))
+            self._history.cleared.add(path.name)
             self._delete(machine, path)
             await trio.sleep(0.3)
 

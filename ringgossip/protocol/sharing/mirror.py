@@ -84,6 +84,7 @@ class _Deletion:
     was_held: bool  # We still had it, so we have been running since its deletion, and know who else has it.
     save: Save | None  # the one that it is part of, which may have no files; None while the peer was down
     replaced_by: list[Record] = field(default_factory=list)  # by bytes
+    is_of_several_saves: bool = False  # It took a checkpoint together with its successor, as `rm -r` does.
 
     def is_of(self, listed: Record) -> bool:
         """Return False if the name has come from elsewhere since, or has ended and was rolled back."""
@@ -295,6 +296,7 @@ class Mirror:
         ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
         rotated = [record for record in deleted if record not in ends and record.name not in self._unseen]
         verdicts = list(self._judge(settling, rotated, now)) if rotated else []
+        self._note_several_saves(verdicts)
         self.last_good = self._before_interrupted_saves(settling, verdicts)
         idle: list[Record] = []
         for verdict in verdicts:
@@ -383,6 +385,14 @@ class Mirror:
         alike = _like_deleted({*save.files, *save.sent}, verdict)
         return not any(self._query.named(self._share.kind, name) for name in alike)
 
+    def _note_several_saves(self, verdicts: list[Verdict]) -> None:
+        """Otherwise a run that begins right after `rm -r` would rotate the newest of them away."""
+        for verdict in verdicts:
+            deletion = self._deleted[verdict.records[0].name]
+            for later in filter(None, (self._deleted.get(new.name) for new in verdict.successors)):
+                if later.save is deletion.save:
+                    deletion.is_of_several_saves = later.is_of_several_saves = True
+
     def _is_outside_a_save(self, settling: Settling, verdict: Verdict) -> bool:
         """Return whether we saw no whole save delete these. We may have been down, or the save killed."""
         deletion = self._deleted[verdict.records[0].name]
@@ -390,6 +400,8 @@ class Mirror:
             return True
         if deletion.save.files or deletion.save.sent:
             return False
+        if any(self._deleted[record.name].is_of_several_saves for record in verdict.records):
+            return True
         found = (
             settling.seen[new.name].first_found for new in verdict.successors[:1] if new.name in settling.seen
         )
