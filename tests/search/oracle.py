@@ -43,9 +43,9 @@ _SPARE_BYTES = 256 * 1024
 
 
 def is_reported(machine: Machine, finding: Finding) -> bool:
-    """Return whether a problem in a machine's `status` names the finding's file."""
+    """Return whether a machine's `status` names the finding's file, with a problem or a reason."""
     status = machine.peer.status()
-    said = json.dumps([status["problems"], status["delivered"]["files"]])
+    said = json.dumps([status["problems"], status["shared"]["files"], status["delivered"]["files"]])
     return bool(finding.name and re.search(rf"{re.escape(finding.name)}(?!\d)", said))
 
 
