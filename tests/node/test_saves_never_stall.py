@@ -217,6 +217,15 @@ async def test_cut_file_of_an_old_step_holds_back_no_complete_save(run: Run) -> 
     assert {"step-2/left", "step-2/right"} <= files(run)
 
 
+@on_peers(share=[{"kind": "models", "mirror": True, "folders": True, "complete": "right"}])
+async def test_unfinished_checkpoint_folder_holds_back_no_other_of_its_series(run: Run) -> None:
+    await run.a.stop()
+    await run.save("step-1/left", "step-1/right", "step-2/left", "step-3/left", "step-3/right", rest=10)
+    await run.nursery.start(run.a.run)
+    await trio.sleep(2 * REST)
+    assert run.delivered() == {"step-1", "step-3"}
+
+
 @on_peers()
 async def test_killed_save_stays_although_it_began_right_after_a_whole_one(run: Run) -> None:
     names = ("left-{}", "right-{}")

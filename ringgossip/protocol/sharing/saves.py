@@ -528,7 +528,9 @@ class Saves:
             return self._unsent_beside(cut, usual)
         first = self._first_cuts.get(template(cut), save)
         put_newest(self._first_cuts, template(cut), first, MAX_PATTERNS)
-        return self._unsent_beside(cut, save.shape) if first is save else []
+        partners = self._unsent_beside(cut, save.shape) if first is save else []
+        # Of a series of folders that are one artifact each, every one is a save of its own.
+        return [name for name in partners if not (name.endswith("/") and template(name) == template(cut))]
 
     def _unsent_beside(self, cut: str, patterns: Shape) -> list[str]:
         """Include an earlier save that has yet to leave, and has lost this file to the later one."""
