@@ -230,10 +230,10 @@ class Oracle:
         for author in self.living if machine.delivers("models") else ():
             folder = author.work / "models"
             saves = set() if folder / SHARDED in author.programs.unfinished else _saves_in(folder / SHARDED)
-            if saves and saves != _saves_in(inbox / SHARDED):
-                yield Finding("not delivered", machine.name, f"the shards of {SHARDED}")
             # A cut file holds back all that is usually saved with it, also by another program.
             held = {Path(file["path"]) for file in author.peer.status()["shared"]["files"]}
+            if saves and saves != _saves_in(inbox / SHARDED) and folder / SHARDED / INDEX not in held:
+                yield Finding("not delivered", machine.name, f"the shards of {SHARDED}")
             if _states_in(folder) - _states_in(inbox) and folder / STATE[0] not in held:
                 yield Finding("not delivered", machine.name, STATE[0])
             tag = content(folder / TAG)
