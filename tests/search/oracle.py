@@ -119,7 +119,8 @@ class Oracle:
                 yield Finding("sidecar of another model", machine.name, path.stem)
             if path.name == INDEX and len(_saves_in(path.parent)) > 1:
                 yield Finding("shards of two saves", machine.name, SHARDED)
-            if path.name == TAG and not path.with_name(data.decode()).exists():
+            is_dangling = path.name == TAG and not path.with_name(data.decode()).exists()
+            if is_dangling and not self._was_deleted_unpublished(data.decode()):
                 yield Finding("pointer without its target", machine.name, data.decode())
             if path.name == POINTER and self._shares_with("after") == SERIES and not machine.taken:
                 for target in data.decode().split()[1:]:
