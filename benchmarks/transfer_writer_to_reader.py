@@ -4,8 +4,9 @@
 A trainer mirrors its models and gets games delivered, and a player does the reverse, as in the README. All
 other settings are the defaults. Each round starts new peers and sends:
 
-small       a safetensors file of 20 MB in bf16, written in place
-checkpoint  the same with 1 GB, and then its successor, in which 1 % of the weights have moved by one step
+small       a safetensors file of 20 MB in bf16, written in place; then another. A mirror's first save waits
+            until the folder is quiet, and shows the peer when the next one is complete
+checkpoint  after a tiny first save, one of 1 GB; then its successor, in which 1 % of the weights have moved
 database    the first copy of 1 GB of games, moved into the player's folder
 
 Time runs from the writer's `close` or `rename` until the file has its name in the other folder. rsync copies
@@ -13,7 +14,7 @@ the same file right afterwards, so that both see the same machine; ratios are me
 that of both peers and their helpers, until a second after the delivery. Every copy is compared with its
 source. Needs numpy, and ten times `--mb` of disk.
 
-    python benchmarks/transfer_writer_to_reader.py                 3 rounds: about 4 minutes
+    python benchmarks/transfer_writer_to_reader.py                 3 rounds: about 5 minutes
     python benchmarks/transfer_writer_to_reader.py --only small
     python benchmarks/transfer_writer_to_reader.py --quick         4 MB, 1 round: a self-check
 """
@@ -149,9 +150,13 @@ def one_round(pair: Pair, cases: list[str], megabytes: int, database: Path) -> I
     loaded = pair.work / "loaded"
     if "small" in cases:
         small = min(_SMALL_MB, megabytes)
-        save_model(saved / "policy.safetensors", small, seed=1)
-        yield f"model of {small} MB", pair.follow(saved / "policy.safetensors", loaded)
+        save_model(saved / "policy-1.safetensors", small, seed=0)
+        yield f"first save of {small} MB", pair.follow(saved / "policy-1.safetensors", loaded)
+        save_model(saved / "policy-2.safetensors", small, seed=1)
+        yield f"model of {small} MB", pair.follow(saved / "policy-2.safetensors", loaded)
     if "checkpoint" in cases:
+        save_model(saved / "step-0.safetensors", 1, seed=3)
+        pair.follow(saved / "step-0.safetensors", loaded)
         save_model(saved / "step-1.safetensors", megabytes, seed=2)
         yield f"checkpoint of {megabytes:,} MB", pair.follow(saved / "step-1.safetensors", loaded)
         save_model(saved / "step-2.safetensors", megabytes, seed=2, moved=0.01)
