@@ -85,6 +85,7 @@ class Pair:
     peers: list[RunningPeer]
     rsync_url: str  # empty without rsync
     linger: float  # seconds after a delivery in which CPU time still counts
+    quiet: float  # seconds after which a change begins a new save
     sent: int = 0  # chunk bytes until the last delivery
 
     def follow(self, source: Path, inbox: Path) -> Sample:
@@ -142,7 +143,7 @@ def running_pair(top: Path, *, is_quick: bool) -> Iterator[Pair]:
         url = stack.enter_context(rsync_daemon(work))[1] if shutil.which("rsync") else ""
         # A new peer waits a few seconds for other members before it publishes.
         peers = stack.enter_context(cluster(work, 2, own=[trainer, player], settle=0.5 if is_quick else 5.0))
-        yield Pair(work, peers, url, linger=0.0 if is_quick else 1.0)
+        yield Pair(work, peers, url, linger=0.0 if is_quick else 1.0, quiet=0.0 if is_quick else 5.0)
 
 
 def one_round(pair: Pair, cases: list[str], megabytes: int, database: Path) -> Iterator[tuple[str, Sample]]:
@@ -155,6 +156,7 @@ def one_round(pair: Pair, cases: list[str], megabytes: int, database: Path) -> I
         save_model(saved / "policy-2.safetensors", small, seed=1)
         yield f"model of {small} MB", pair.follow(saved / "policy-2.safetensors", loaded)
     if "checkpoint" in cases:
+        time.sleep(pair.quiet)  # Otherwise the small model would be a usual part of these saves.
         save_model(saved / "step-0.safetensors", 1, seed=3)
         pair.follow(saved / "step-0.safetensors", loaded)
         save_model(saved / "step-1.safetensors", megabytes, seed=2)
