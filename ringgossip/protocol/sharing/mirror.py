@@ -386,7 +386,10 @@ class Mirror:
         return not any(self._query.named(self._share.kind, name) for name in alike)
 
     def _note_several_saves(self, verdicts: list[Verdict]) -> None:
-        """Otherwise a run that begins right after `rm -r` would rotate the newest of them away."""
+        """Mark the checkpoints that were deleted together with their successor, and that successor.
+
+        A user runs `rm -r` and starts a new run within a minute. Its rotations must not displace the newest.
+        """
         for verdict in verdicts:
             deletion = self._deleted[verdict.records[0].name]
             for later in filter(None, (self._deleted.get(new.name) for new in verdict.successors)):
