@@ -31,6 +31,7 @@ FLOORS = (
     ("results",),
     ("artifacts", "wire"),
     ("protocol",),
+    ("folders",),
     ("net", "storage", "collecting", "bucket"),
     ("api",),
     ("node", "simulation"),
@@ -43,7 +44,7 @@ FLOORS = (
 FLOOR_OF = {room: height for height, rooms in enumerate(FLOORS) for room in rooms}
 
 IMPURE = frozenset({"trio", "socket", "time", "os", "pathlib", "threading", "random"})
-PURE_ROOMS = ("protocol", "wire", "content")
+PURE_ROOMS = ("folders", "protocol", "wire", "content")
 # Validators of artifact kinds read the user's files.
 ALLOWED = {"ringgossip.content.kinds": frozenset({"os", "pathlib"})}
 

@@ -1,7 +1,7 @@
 """How records state what was saved together, and which versions therefore make whole saves.
 
 Weights load beside the optimizer state of another step without any error. Only the author can observe that
-two files belong together (`protocol/sharing/saves.py`), so it states that once, in `Life.partners`:
+two files belong together (`folders/mirror/saves.py`), so it states that once, in `Life.partners`:
 
 - A version names the other files of its save.
 - The end of a deleted name names the files that replace it.

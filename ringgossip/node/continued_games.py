@@ -21,11 +21,11 @@ import trio
 from ringgossip._base.locations import AUTHORITY
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.folders.sharing.continuations import possible_continuations
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import Poll
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.sharing.continuations import possible_continuations
 from ringgossip.storage.published.sources import is_missing
 from ringgossip.storage.snapshots.samples import Overlap, overlap_of_copies
 

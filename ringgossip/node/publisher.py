@@ -25,14 +25,14 @@ from ringgossip.content.saves import SavedFile
 from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
+from ringgossip.folders.mirror.statements import NO_STATEMENT, SaveStatements, Statement
+from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, Unfinished
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.saves import Expectation, check_save
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
-from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading, Unfinished
-from ringgossip.protocol.sharing.statements import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.publishing import Prepared, Progress
 

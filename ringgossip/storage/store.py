@@ -25,11 +25,11 @@ from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import StoreError
+from ringgossip.folders.sharing.reading import AS_IT_IS, Reading
+from ringgossip.folders.sharing.settling import PublishedFile
 from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
-from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading
-from ringgossip.protocol.sharing.settling import PublishedFile
 from ringgossip.storage.files.disk import (
     ChunkChanged,
     ChunkMissing,

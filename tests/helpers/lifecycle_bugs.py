@@ -13,6 +13,7 @@ import pytest
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.cutoffs import Cutoffs
+from ringgossip.folders.mirror import statements
 from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.catalog import authorship, delivered, retention_rules
 from ringgossip.protocol.catalog.authorship import Authorship
@@ -26,7 +27,6 @@ from ringgossip.protocol.replicas.guard import Guard, Obstacle, Unmet
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.stragglers import Stragglers
-from ringgossip.protocol.sharing import statements
 from ringgossip.simulation.explore.search import drawn, fault_of
 from ringgossip.simulation.sweep import run_seed
 from ringgossip.simulation.users import delivery_folder

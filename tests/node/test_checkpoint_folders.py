@@ -11,12 +11,12 @@ from waiting import until_async
 
 from ringgossip.config import DeliverRule, PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
+from ringgossip.folders.sharing.folders import Completion
+from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.whole_folders import FoundFolders
-from ringgossip.protocol.sharing.folders import Completion
-from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.storage.store import Store
 
 FILES = ("model.bin", "optimizer.pt", "trainer_state.json")

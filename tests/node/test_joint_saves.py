@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from ringgossip.protocol import delivering_saves
+from ringgossip.folders.delivery import saves as delivering_saves
 from ringgossip.protocol.policy.rules import Rules
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import LARGE, SLOW, always, write

@@ -9,7 +9,7 @@ from peer_configs import config as config
 from waiting import until_async
 
 from ringgossip.config import ShareFolder
-from ringgossip.protocol.sharing import pacing
+from ringgossip.folders.sharing import pacing
 from ringgossip.service.host import open_peer
 from ringgossip.storage import layout
 

@@ -11,8 +11,8 @@ import trio
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.protocol.sharing.reading import Evidence
-from ringgossip.protocol.sharing.settling import Marks, Settling
+from ringgossip.folders.sharing.reading import Evidence
+from ringgossip.folders.sharing.settling import Marks, Settling
 from ringgossip.storage.files.openers import has_writer
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search.quiet import until_quiet

@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from ringgossip.protocol.delivering_saves import SaveDeliveries
+from ringgossip.folders.delivery.saves import SaveDeliveries
+from ringgossip.folders.mirror import saves
 from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.sharing import saves
 from tests.node.test_accidents import files
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import SLOW, read, write

@@ -14,13 +14,13 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import PeerConfig, RetentionRule, ShareFolder, load_config
 from ringgossip.content.record import ArtifactKey, Life
 from ringgossip.errors import UsageError
+from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.node.sharing import watcher
 from ringgossip.node.sharing.watcher import SharedFolder
-from ringgossip.protocol.sharing.settling import Settling
 
 Start = Callable[..., AbstractAsyncContextManager[Peer]]
 LONG_AGO = 1_700_000_000

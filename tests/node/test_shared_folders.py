@@ -24,6 +24,8 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Life
 from ringgossip.errors import CredentialsError, OperationFailed, SnapshotPostponed, StoreError
 from ringgossip.events import ArtifactCompleted
+from ringgossip.folders.sharing.reading import PassNotDue
+from ringgossip.folders.sharing.settling import PublishedFile
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
@@ -34,8 +36,6 @@ from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.skipped import MAX_LISTED, Skipped
 from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
-from ringgossip.protocol.sharing.reading import PassNotDue
-from ringgossip.protocol.sharing.settling import PublishedFile
 from ringgossip.simulation.signer import Authority
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.snapshots.helper import PassVoided

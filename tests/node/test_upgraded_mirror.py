@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from ringgossip.errors import OperationFailed
+from ringgossip.folders.mirror.statements import SaveStatements
 from ringgossip.node import saves
 from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.protocol.sharing.statements import SaveStatements
 from ringgossip.storage.delivery.ledger import parse_entry
 from tests.node import test_layouts as distributed
 from tests.node.test_accidents import files, full, restart, write

@@ -13,8 +13,8 @@ import trio
 from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
 from ringgossip._base.log import log
+from ringgossip.folders.sharing.early import EarlyFinish
 from ringgossip.identity.authority import create_cluster
-from ringgossip.protocol.sharing.early import EarlyFinish
 from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
 from tests.search.commands import MACHINES

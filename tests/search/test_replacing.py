@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from ringgossip.errors import TimedOut
+from ringgossip.folders.delivery.planner import Planner
 from ringgossip.node.sharing import names
 from ringgossip.node.sharing.undated import created_ns, undated
-from ringgossip.protocol.delivering import Planner
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet

@@ -15,9 +15,9 @@ import yaml
 from ringgossip.bucket import restore
 from ringgossip.collecting import extracting
 from ringgossip.content.record import Record
+from ringgossip.folders.delivery.planner import Planner
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.verbs.syncing import SyncVerbs
-from ringgossip.protocol.delivering import Planner
 from ringgossip.protocol.replicas import cleanups
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.results import DrainResult

@@ -19,7 +19,7 @@ import pytest
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
-from ringgossip.protocol.sharing.reading import PassNotDue
+from ringgossip.folders.sharing.reading import PassNotDue
 from ringgossip.storage.files import inotify
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.snapshots import changes, following, methods, process, source

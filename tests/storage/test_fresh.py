@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from stores import MIB, content, flip, publish
 
+from ringgossip.folders.sharing.reading import Reading, Unfinished
 from ringgossip.net.chunk_bodies import Body, BufferPool, CompressedChunks, Outbox
 from ringgossip.protocol.core import SendChunk
-from ringgossip.protocol.sharing.reading import Reading, Unfinished
 from ringgossip.storage.files.disk import ChunkChanged, Signature
 from ringgossip.storage.holdings import fresh, reader
 from ringgossip.storage.published import publishing

@@ -21,8 +21,8 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity, verify_game_count
 from ringgossip.errors import PeerGone, SnapshotPostponed, StoreError
-from ringgossip.protocol.sharing.pacing import SnapshotPacer
-from ringgossip.protocol.sharing.settling import Marks, Settling
+from ringgossip.folders.sharing.pacing import SnapshotPacer
+from ringgossip.folders.sharing.settling import Marks, Settling
 from ringgossip.storage.files.disk import copy_range
 from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.cost import Usage, cost_of

@@ -5,7 +5,7 @@ import yaml
 from lifecycle_stories import Ending, play, short
 
 from ringgossip.errors import ConfigError
-from ringgossip.protocol.sharing.saves import Saves
+from ringgossip.folders.mirror.saves import Saves
 from ringgossip.simulation.stories.schema import story_of
 
 PEERS = "peers: [{name: a, share: [{kind: models, mirror: true}]}, {name: b, deliver: [{kind: models}]}]"

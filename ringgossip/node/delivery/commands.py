@@ -19,11 +19,11 @@ from ringgossip._base.log import log
 from ringgossip.config import DeliverRule
 from ringgossip.content.order import Position, position_at
 from ringgossip.content.record import ArtifactKey
+from ringgossip.folders.delivery.planner import Planner
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.protocol.delivering import Planner
 from ringgossip.storage.delivery.folder import DeliveryFolder
 
 _KILL_SECONDS: Final = 2.0  # from SIGTERM to SIGKILL

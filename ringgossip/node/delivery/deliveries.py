@@ -31,13 +31,13 @@ from ringgossip.events import (
     NodeRetired,
     VersionLost,
 )
+from ringgossip.folders.mirror.resuming import partial_steps
 from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.sharing.resuming import partial_steps
 
 _MAX_WARNINGS: Final = 5
 # The events after which another version may count, or be readable here.

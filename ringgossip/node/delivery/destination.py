@@ -1,4 +1,4 @@
-"""Carry out the decisions of `protocol/delivering.py` in one delivery folder.
+"""Carry out the decisions of `folders/delivery/planner.py` in one delivery folder.
 
 One task handles the slots that events have marked as dirty, in order, in the folder's own thread: a file
 server that hangs holds up nothing else. Small files go in batches, which share the waits for the disk. When
@@ -25,6 +25,7 @@ from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.events import ArtifactDelivered
+from ringgossip.folders.delivery.planner import Planner, PutVersion, identity, may_link
 from ringgossip.net.thread_pools import one_by_one
 from ringgossip.node.delivery.commands import Announcer, Commands
 from ringgossip.node.delivery.orders import Job, Orders
@@ -32,7 +33,6 @@ from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.core import Tell
-from ringgossip.protocol.delivering import Planner, PutVersion, identity, may_link
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent
 from ringgossip.storage.delivery.staging import LANES

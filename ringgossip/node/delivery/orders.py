@@ -10,11 +10,11 @@ from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.filters import fits
+from ringgossip.folders.delivery.planner import PutVersion
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
-from ringgossip.protocol.delivering import PutVersion
 from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import LocalCopy, Order, Unsettled

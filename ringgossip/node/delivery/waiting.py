@@ -13,6 +13,7 @@ from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.steps import Step
 from ringgossip.errors import OperationFailed, RinggossipError, TimedOut
+from ringgossip.folders.mirror.resuming import why_broken, why_out_of_reach
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.destination import Destination
@@ -21,7 +22,6 @@ from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
-from ringgossip.protocol.sharing.resuming import why_broken, why_out_of_reach
 from ringgossip.storage.holdings.table import is_database
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.

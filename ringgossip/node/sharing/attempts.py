@@ -27,6 +27,11 @@ from ringgossip.errors import (
     UsageError,
 )
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
+from ringgossip.folders.sharing.pacing import SnapshotPacer
+from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading, Unfinished
+from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.folders.sharing.settling import Settling
+from ringgossip.folders.sharing.targets import find_target
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -36,11 +41,6 @@ from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.stray_wals import StrayWals
-from ringgossip.protocol.sharing.pacing import SnapshotPacer
-from ringgossip.protocol.sharing.reading import Evidence, PassNotDue, Reading, Unfinished
-from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.settling import Settling
-from ringgossip.protocol.sharing.targets import find_target
 from ringgossip.storage.snapshots.helper import PassVoided
 
 _RETRY_SECONDS = 5.0

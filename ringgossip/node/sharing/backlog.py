@@ -12,8 +12,8 @@ import trio
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import TINY_BYTES
-from ringgossip.protocol.sharing.saves import Batch
-from ringgossip.protocol.sharing.settling import Settling
+from ringgossip.folders.mirror.saves import Batch
+from ringgossip.folders.sharing.settling import Settling
 
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.

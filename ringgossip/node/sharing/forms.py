@@ -11,7 +11,7 @@ from ringgossip.content.kinds.models import check_size, looks_like_safetensors
 from ringgossip.content.kinds.stumps import why_stump
 from ringgossip.content.kinds.zips import read_directory
 from ringgossip.errors import ArtifactRefused
-from ringgossip.protocol.sharing.early import Form
+from ringgossip.folders.sharing.early import Form
 
 DATABASES: Final = (".db", ".sqlite", ".sqlite3")
 # Of zip, HDF5, NumPy and pickle.

@@ -17,6 +17,10 @@ from ringgossip.config import ShareFolder
 from ringgossip.config.loading import has_folder
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
+from ringgossip.folders.mirror.saves import Saves
+from ringgossip.folders.sharing.folders import is_one_version
+from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.folders.sharing.settling import PublishedFile, Settling
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
@@ -24,10 +28,6 @@ from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.node.sharing.undated import undated
 from ringgossip.problems import Problem
-from ringgossip.protocol.sharing.folders import is_one_version
-from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.saves import Saves
-from ringgossip.protocol.sharing.settling import PublishedFile, Settling
 from ringgossip.storage.published.sources import is_missing
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.

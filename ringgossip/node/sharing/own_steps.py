@@ -19,18 +19,18 @@ from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Life, Record
 from ringgossip.content.steps import KIND, Step, numbered_folders
 from ringgossip.errors import OperationFailed, TimedOut
-from ringgossip.identity.member import MemberState
-from ringgossip.node.engine import Engine
-from ringgossip.node.sharing.skipped import EMPTY_FOLDER
-from ringgossip.node.sharing.watcher import SharedFolder
-from ringgossip.protocol.sharing.folders import LINK_TO_JOINT_STEP, NOT_ONE_CHECKPOINT
-from ringgossip.protocol.sharing.resuming import (
+from ringgossip.folders.mirror.resuming import (
     ResumePoint,
     broken_step_of,
     earlier_pointer,
     resume_points,
     why_out_of_reach,
 )
+from ringgossip.folders.sharing.folders import LINK_TO_JOINT_STEP, NOT_ONE_CHECKPOINT
+from ringgossip.identity.member import MemberState
+from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.skipped import EMPTY_FOLDER
+from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.storage.delivery.swapping import set_aside
 from ringgossip.storage.files.disk import store_error
 

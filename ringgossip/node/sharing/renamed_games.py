@@ -29,14 +29,14 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
+from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.folders.sharing.renames import InodeRenames, has_earlier_files, likely_files
+from ringgossip.folders.sharing.settling import Settling
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.same_games import Verdict, compare, find_lines
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.replicas.copies import Purpose
-from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.renames import InodeRenames, has_earlier_files, likely_files
-from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.storage.published.sources import is_missing
 
 _POLL_INTERVAL: Final = 0.5

@@ -12,14 +12,14 @@ from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip.config import ShareFolder
+from ringgossip.folders.sharing.early import Form, is_candidate, is_log
+from ringgossip.folders.sharing.settling import Marks, Seen
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format, read_form
 from ringgossip.node.sharing.scanning import OddGames, scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
-from ringgossip.protocol.sharing.early import Form, is_candidate, is_log
-from ringgossip.protocol.sharing.settling import Marks, Seen
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import is_database_file
@@ -88,7 +88,7 @@ class Scanner(Marks):
         self._note_active(candidates)
 
     def _note_unpublished(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
-        """Find out what `protocol/sharing/saves.py` needs to know of a mirror's changed files."""
+        """Find out what `folders/mirror/saves.py` needs to know of a mirror's changed files."""
         changed = [name for name in found if name not in known or known[name].done != found[name]]
         self.deliveries = {name for name in changed if self._is_delivery(self.top / name, found[name])}
         own = [name for name in changed if name not in self.deliveries]

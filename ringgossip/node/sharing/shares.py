@@ -10,6 +10,8 @@ import trio
 from ringgossip.config import ShareFolder
 from ringgossip.config.loading import has_folder
 from ringgossip.content.record import Record
+from ringgossip.folders.mirror.save_report import saves_to_json
+from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -25,8 +27,6 @@ from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
-from ringgossip.protocol.sharing.save_report import saves_to_json
-from ringgossip.protocol.sharing.settling import Settling
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
 

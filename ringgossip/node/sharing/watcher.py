@@ -1,7 +1,7 @@
 """Publish the finished files in a shared folder, once per distinct content.
 
 A thread scans the folder twice a second (`scanner.py`), and when a model is saved (`save_events.py`). Each
-scan shows which files are finished (`protocol/sharing/`). They queue up (`backlog.py`) and go to the
+scan shows which files are finished (`folders/sharing/`). They queue up (`backlog.py`) and go to the
 publisher (`attempts.py`). Matching files that cannot be published are logged (`skipped.py`).
 
 A folder of games in which nothing waits is scanned when it changes (`game_events.py`), and otherwise rarely.
@@ -21,6 +21,17 @@ from ringgossip._base import clock
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.events import Event
+from ringgossip.folders.mirror.cut_shards import cut_shards
+from ringgossip.folders.mirror.saves import Batch, Saves
+from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
+from ringgossip.folders.sharing.folders import (
+    LINK_TO_JOINT_STEP,
+    NOT_ONE_CHECKPOINT,
+    Completion,
+    is_misjudged,
+)
+from ringgossip.folders.sharing.settling import Settling
+from ringgossip.folders.sharing.targets import note_targets
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -35,17 +46,6 @@ from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
-from ringgossip.protocol.sharing.cut_shards import cut_shards
-from ringgossip.protocol.sharing.early import QUIET_SECONDS, is_candidate
-from ringgossip.protocol.sharing.folders import (
-    LINK_TO_JOINT_STEP,
-    NOT_ONE_CHECKPOINT,
-    Completion,
-    is_misjudged,
-)
-from ringgossip.protocol.sharing.saves import Batch, Saves
-from ringgossip.protocol.sharing.settling import Settling
-from ringgossip.protocol.sharing.targets import note_targets
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 POLL_INTERVAL = 0.5

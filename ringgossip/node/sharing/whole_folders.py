@@ -19,11 +19,11 @@ from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, is_step_fol
 from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA, may_span_machines
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.errors import ArtifactRefused
+from ringgossip.folders.sharing.folders import Folder, is_one_version
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
-from ringgossip.protocol.sharing.folders import Folder, is_one_version
 from ringgossip.storage.files.folders import combine_signatures, list_folder, scan
 from ringgossip.storage.files.sqlite_files import is_database_file
 

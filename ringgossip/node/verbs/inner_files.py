@@ -6,9 +6,9 @@ from typing import Final
 import trio
 
 from ringgossip.errors import OperationFailed
+from ringgossip.folders.mirror.additions import folders_above
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import WaitRequest
-from ringgossip.protocol.sharing.additions import folders_above
 from ringgossip.results import Artifact
 
 _POLL: Final = 0.25

@@ -8,11 +8,11 @@ import trio
 
 from ringgossip.content.record import NO_LIFE, ArtifactKey
 from ringgossip.errors import UsageError
+from ringgossip.folders.sharing.reading import Reading
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.protocol.requests.answers import OffloadRequest
-from ringgossip.protocol.sharing.reading import Reading
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.published.originals import Original

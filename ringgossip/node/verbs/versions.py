@@ -14,6 +14,7 @@ from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.folders.mirror.resuming import ResumePoint, broken_step_of, is_content_at, thinner_saves
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -36,7 +37,6 @@ from ringgossip.protocol.requests.answers import (
     VersionsRequest,
     WaitRequest,
 )
-from ringgossip.protocol.sharing.resuming import ResumePoint, broken_step_of, is_content_at, thinner_saves
 from ringgossip.results import Artifact, Version
 
 _MEETING_SECONDS = 10.0

@@ -1,4 +1,4 @@
-"""The delivery folder of a simulated machine. It carries out what `protocol/delivering.py` decides."""
+"""The delivery folder of a simulated machine. It carries out what `folders/delivery/planner.py` decides."""
 
 from functools import partial
 from typing import NamedTuple
@@ -8,9 +8,9 @@ from ringgossip.config.settings import DeliverRule
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
+from ringgossip.folders.delivery.planner import Planner, PutVersion, identity, may_link
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Content, Entries, Entry, may_append
-from ringgossip.protocol.delivering import Planner, PutVersion, identity, may_link
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.kernel import EPOCH, VERB

@@ -9,13 +9,13 @@ from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.saves import SavedFile
+from ringgossip.folders.mirror.saves import Batch, Saves
+from ringgossip.folders.mirror.statements import NO_STATEMENT, SaveStatements, Statement
+from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.folders.sharing.settling import Settling
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.saves import Batch, Saves
-from ringgossip.protocol.sharing.settling import Settling
-from ringgossip.protocol.sharing.statements import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.simulation.users.files import File
 from ringgossip.simulation.users.user import Found, User
 

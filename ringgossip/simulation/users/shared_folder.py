@@ -1,4 +1,4 @@
-"""`share:` on a simulated machine: scans its files, and lets `protocol/sharing/` decide.
+"""`share:` on a simulated machine: scans its files, and lets `folders/` decide.
 
 A mirror sends saves, with the default settle time (`mirrored_saves.py`). Any other entry publishes each file
 that is not cut at once.
@@ -13,11 +13,11 @@ from ringgossip.config.settings import ShareFolder
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.filters import fits
+from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.folders.sharing.settling import Marks, PublishedFile, Settling
+from ringgossip.folders.sharing.targets import find_target
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.settling import Marks, PublishedFile, Settling
-from ringgossip.protocol.sharing.targets import find_target
 from ringgossip.simulation.users.files import File
 from ringgossip.simulation.users.mirrored_saves import MirroredSaves
 from ringgossip.simulation.users.user import Found, User

@@ -13,11 +13,11 @@ from ringgossip.content.pointers import KEPT_VERSIONS, Target
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.filters import fits
+from ringgossip.folders.mirror.statements import NO_STATEMENT, Statement
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests import answers
-from ringgossip.protocol.sharing.statements import NO_STATEMENT, Statement
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import EPOCH, VERB

@@ -13,8 +13,8 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
+from ringgossip.folders.sharing.settling import PublishedFile
 from ringgossip.protocol.core import Spent
-from ringgossip.protocol.sharing.settling import PublishedFile
 from ringgossip.storage.files.disk import Signature
 
 SCHEMA: Final = """

@@ -42,8 +42,8 @@ from ringgossip.content.record import (
     without_epoch,
 )
 from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, PassNotDue, Reading, Unfinished
 from ringgossip.kinds import KINDS, Kind
-from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, PassNotDue, Reading, Unfinished
 from ringgossip.storage.files.disk import (
     PASSING,
     ChunkChanged,

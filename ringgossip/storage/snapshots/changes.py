@@ -22,7 +22,7 @@ from typing import Final
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.kinds.games import Queryable
 from ringgossip.content.manifest import changed_chunks
-from ringgossip.protocol.sharing.reading import PassNotDue
+from ringgossip.folders.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom, prefetch, write_at, write_changed
 from ringgossip.storage.snapshots.counting import ReadPage
 from ringgossip.storage.snapshots.damage import DamageCheck

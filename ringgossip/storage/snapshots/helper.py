@@ -28,7 +28,7 @@ from ringgossip.content.descent import NO_DELETION, ROWS, Deletion
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
-from ringgossip.protocol.sharing.reading import PassNotDue
+from ringgossip.folders.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.snapshots.hash_lists import HashLists
 

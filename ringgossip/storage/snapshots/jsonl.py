@@ -26,7 +26,7 @@ from ringgossip.content.kinds.jsonl import (
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
-from ringgossip.protocol.sharing.reading import Reading, Unfinished
+from ringgossip.folders.sharing.reading import Reading, Unfinished
 from ringgossip.storage.files.disk import NoRoom, Signature, write_at
 from ringgossip.storage.index.tables import SourceRow
 from ringgossip.storage.snapshots.changes import MAX_SHARE

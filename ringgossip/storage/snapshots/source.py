@@ -44,7 +44,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES
 from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed
-from ringgossip.protocol.sharing.reading import PassNotDue
+from ringgossip.folders.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom, Signature, copy_range, read_at, store_error
 from ringgossip.storage.snapshots import wal
 from ringgossip.storage.snapshots.changes import Gathering

@@ -9,8 +9,8 @@ from posixpath import dirname, join
 from ringgossip._base.signature import Signature
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.shards import index_of, shard_count, shard_names
-from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.settling import Seen
+from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.folders.sharing.settling import Seen
 
 
 def cut_shards(

@@ -18,8 +18,8 @@ from typing import NamedTuple
 from ringgossip.content.order import position, template
 from ringgossip.content.parts import BULK, is_thinner
 from ringgossip.content.record import Record
-from ringgossip.protocol.sharing.additions import folders_above
-from ringgossip.protocol.sharing.usual import Shape, shape_of
+from ringgossip.folders.mirror.additions import folders_above
+from ringgossip.folders.mirror.usual import Shape, shape_of
 
 
 class Standing(IntEnum):

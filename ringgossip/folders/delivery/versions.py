@@ -8,9 +8,9 @@ from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import Partners, WholeSaves, partners_of
 from ringgossip.content.shards import index_of, partners_by_index
+from ringgossip.folders.delivery.steps import Folder, FolderSteps, Obstacle
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
-from ringgossip.protocol.delivering_steps import Folder, FolderSteps, Obstacle
 
 
 class FolderVersions:

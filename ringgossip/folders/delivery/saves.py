@@ -8,7 +8,7 @@ the author's first save, the last whole one is that of the trainer before it.
 Several renames are not atomic, and shards of two saves load together without any error. So a shard index is
 removed during the batch, and delivered after it.
 
-The files that other machines have saved into the same step go in that batch too (`delivering_steps.py`). No
+The files that other machines have saved into the same step go in that batch too (`steps.py`). No
 timer releases a step that lacks some of them: the next one does.
 
 No other rule may block a folder indefinitely. So a file goes ahead of its partners, with a warning, if
@@ -30,10 +30,10 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.content.steps import numbered_folders
+from ringgossip.folders.delivery.steps import Folder, FolderSteps
+from ringgossip.folders.delivery.versions import FolderVersions
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
-from ringgossip.protocol.delivering_steps import Folder, FolderSteps
-from ringgossip.protocol.delivering_versions import FolderVersions
 
 _SEARCH: Final = Backoff(5.0, 600.0)  # A search may cost requests to the bucket.
 _TORN_SECONDS: Final = 60.0  # until a file gives up on a whole save

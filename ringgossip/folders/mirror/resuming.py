@@ -12,9 +12,9 @@ from ringgossip.content.parts import is_thinner, without_notes
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.steps import Step, Steps, numbered_folders
+from ringgossip.folders.mirror.usual import Usual, shape_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer.queries import Queries
-from ringgossip.protocol.sharing.usual import Usual, shape_of
 
 _REPORT_AFTER: Final = 10.0  # seconds since the first machine published its share
 

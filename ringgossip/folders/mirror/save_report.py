@@ -3,8 +3,8 @@
 from itertools import islice
 from typing import Any, Final
 
-from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.saves import Saves
+from ringgossip.folders.mirror.saves import Saves
+from ringgossip.folders.sharing.records import ShareRecords
 
 _MAX_NAMES: Final = 20
 

@@ -15,7 +15,7 @@ from ringgossip.content.order import numbers
 from ringgossip.content.parts import lacks_parts, parts_of
 from ringgossip.content.record import Record
 from ringgossip.filters import fits
-from ringgossip.protocol.sharing.settling import Seen, Settling
+from ringgossip.folders.sharing.settling import Seen, Settling
 
 PARTLY_DELETED: Final = "it is partly deleted; to publish the rest, touch one of its files"
 NOT_ONE_CHECKPOINT: Final = "it is not one whole checkpoint"  # Its files travel singly from the next scan on.

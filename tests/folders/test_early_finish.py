@@ -8,8 +8,8 @@ import pytest
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.protocol.sharing.early import Form, is_candidate
-from ringgossip.protocol.sharing.settling import Marks, Settling
+from ringgossip.folders.sharing.early import Form, is_candidate
+from ringgossip.folders.sharing.settling import Marks, Settling
 
 SHARE = ShareFolder(kind="models", folder=Path("/shared"))
 SCAN = 0.25

@@ -1,4 +1,4 @@
-"""Decide which files of a shared folder are finished before their settle time. A mirror has `saves.py`.
+"""Decide which files of a shared folder are finished before their settle time. Mirrors do not use this.
 
 A zip or safetensors file shows by itself that it is whole, so it may leave once its writer has closed it. But
 the settle time also keeps the files of one save together, and hides those that exist only for a moment. So a

@@ -10,8 +10,8 @@ from fnmatch import fnmatchcase
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.pointers import Target, newest_until
-from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.settling import Settling, Sighting
+from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.folders.sharing.settling import Settling, Sighting
 
 
 def note_targets(settling: Settling, entries: Iterable[Settling]) -> None:

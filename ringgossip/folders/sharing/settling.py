@@ -8,8 +8,8 @@ the store, which takes it if it is a database or has only grown. A file whose ve
 times is in doubt: it is hashed again when it comes to rest, and when its writer closes it.
 
 A whole zip or safetensors file usually needs no settle time: see `early.py`. A model whose writer has only
-paused needs more. Some programs never close their files, so that wait is limited. In a mirror, `saves.py`
-decides instead about all files that are part of a save.
+paused needs more. Some programs never close their files, so that wait is limited. In a mirror,
+`mirror/saves.py` decides instead about all files that are part of a save.
 """
 
 import math
@@ -24,11 +24,11 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import position_at
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Scalar
+from ringgossip.folders.sharing.early import Change, EarlyFinish, Form
+from ringgossip.folders.sharing.pacing import SnapshotPacer
+from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading
+from ringgossip.folders.sharing.renames import Renames
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.sharing.early import Change, EarlyFinish, Form
-from ringgossip.protocol.sharing.pacing import SnapshotPacer
-from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, Reading
-from ringgossip.protocol.sharing.renames import Renames
 
 _UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
 _REWRITE_SECONDS = 60.0  # After this long, a rewritten file of the kind `files` is published unfinished.

@@ -39,17 +39,17 @@ from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Life, Record, publication_of, series_id
 from ringgossip.content.saves import MAX_NAMED, SavedFile, pack_successors
 from ringgossip.content.steps import Step
+from ringgossip.folders.mirror.additions import Additions, folders_above
+from ringgossip.folders.mirror.joint_steps import step_of_deleted, with_other_machines
+from ringgossip.folders.mirror.replacing import File, LaterSaves, Standing, Verdict
+from ringgossip.folders.mirror.saves import LONGEST_WAIT, Save, by_quiet_moments
+from ringgossip.folders.sharing.folders import PARTLY_DELETED
+from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
-from ringgossip.protocol.sharing.additions import Additions, folders_above
-from ringgossip.protocol.sharing.folders import PARTLY_DELETED
-from ringgossip.protocol.sharing.joint_steps import step_of_deleted, with_other_machines
-from ringgossip.protocol.sharing.replacing import File, LaterSaves, Standing, Verdict
-from ringgossip.protocol.sharing.saves import LONGEST_WAIT, Save, by_quiet_moments
-from ringgossip.protocol.sharing.settling import Seen, Settling
 
 GRACE: Final = 5.0  # seconds in which `rm -r` reaches the successors too, or the file is written again
 _NAMES_PER_SECOND: Final = 1000  # paces the passes over a large folder

@@ -12,7 +12,7 @@ from collections.abc import Container
 from itertools import islice
 from typing import Final
 
-from ringgossip.protocol.sharing.usual import Shape, total
+from ringgossip.folders.mirror.usual import Shape, total
 
 _REMEMBERED: Final = 256  # scans that found a change
 _BETWEEN_SAVES: Final = 0.7  # of the longest pause

@@ -18,16 +18,16 @@ from ringgossip.content.order import is_mirrored, template
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.content.sidecars import is_bundle
+from ringgossip.folders.mirror.additions import folders_above
+from ringgossip.folders.mirror.joint_steps import must_merge
+from ringgossip.folders.mirror.mirror import Mirror
+from ringgossip.folders.sharing.renames import Renames
+from ringgossip.folders.sharing.settling import PublishedFile, Seen, Settling
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
-from ringgossip.protocol.sharing.additions import folders_above
-from ringgossip.protocol.sharing.joint_steps import must_merge
-from ringgossip.protocol.sharing.mirror import Mirror
-from ringgossip.protocol.sharing.renames import Renames
-from ringgossip.protocol.sharing.settling import PublishedFile, Seen, Settling
 
 _MAX_WARNINGS: Final = 5
 

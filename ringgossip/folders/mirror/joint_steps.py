@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.record import Record
 from ringgossip.content.steps import SAME_STEP, Step, Steps
-from ringgossip.protocol.sharing.replacing import Standing, Verdict
+from ringgossip.folders.mirror.replacing import Standing, Verdict
 
 
 def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:

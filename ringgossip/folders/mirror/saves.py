@@ -27,14 +27,14 @@ from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
 from ringgossip.content.order import template
 from ringgossip.content.record import Record
-from ringgossip.protocol.sharing.additions import folders_above
-from ringgossip.protocol.sharing.bystanders import Habit
-from ringgossip.protocol.sharing.early import QUIET_SECONDS
-from ringgossip.protocol.sharing.folders import PARTLY_DELETED
-from ringgossip.protocol.sharing.reading import Evidence, Reading
-from ringgossip.protocol.sharing.rhythm import Rhythm
-from ringgossip.protocol.sharing.settling import Settling
-from ringgossip.protocol.sharing.usual import MAX_PATTERNS, Shape, Usual, last_part, shape_of, total
+from ringgossip.folders.mirror.additions import folders_above
+from ringgossip.folders.mirror.bystanders import Habit
+from ringgossip.folders.mirror.rhythm import Rhythm
+from ringgossip.folders.mirror.usual import MAX_PATTERNS, Shape, Usual, last_part, shape_of, total
+from ringgossip.folders.sharing.early import QUIET_SECONDS
+from ringgossip.folders.sharing.folders import PARTLY_DELETED
+from ringgossip.folders.sharing.reading import Evidence, Reading
+from ringgossip.folders.sharing.settling import Settling
 
 LONGEST_WAIT: Final = 60.0
 # The files of a larger save travel one by one. Nothing is sent until all are hashed, and with thousands the

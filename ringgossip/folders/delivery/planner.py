@@ -19,11 +19,11 @@ from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key
+from ringgossip.folders.delivery.saves import SaveDeliveries, Swap
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
 from ringgossip.protocol.catalog.pointing import first_usable
-from ringgossip.protocol.delivering_saves import SaveDeliveries, Swap
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 

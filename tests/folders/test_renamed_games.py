@@ -8,9 +8,9 @@ from cores import core, publish_with, quiet, world_of
 from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import EPOCH, Life
+from ringgossip.folders.sharing.continuations import possible_continuations
+from ringgossip.folders.sharing.renames import InodeRenames, has_earlier_files, likely_files
 from ringgossip.protocol.catalog.drafts import draft_of, following, with_epoch
-from ringgossip.protocol.sharing.continuations import possible_continuations
-from ringgossip.protocol.sharing.renames import InodeRenames, has_earlier_files, likely_files
 
 
 def test_record_of_json_lines_shows_that_its_name_had_an_earlier_file():

@@ -1,0 +1,1 @@
+"""The decisions behind `mirror: true`: which files are one save, and what a deletion ends."""
