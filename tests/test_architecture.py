@@ -327,7 +327,7 @@ def test_relative_imports_are_resolved() -> None:
 @pytest.mark.parametrize("name", sorted(IMPURE))
 @pytest.mark.parametrize("way", ["import {}", "def f():\n    from {} import x", "import {}.path as p"])
 def test_impure_import_in_pure_package_is_detected(name: str, way: str) -> None:
-    assert impure_imports(module("ringgossip.protocol.rate_limits", way.format(name)))
+    assert impure_imports(module("ringgossip.protocol.links.rate_limits", way.format(name)))
     assert not impure_imports(module("ringgossip.node.peer", way.format(name)))
 
 

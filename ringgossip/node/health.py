@@ -13,8 +13,8 @@ from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
 from ringgossip.node.tally import Tally
 from ringgossip.problems import HEALTHY, UNHEALTHY, Problem, problem, urgency, verdict
-from ringgossip.protocol.explaining import Stall
 from ringgossip.protocol.membership.membership import Member
+from ringgossip.protocol.status.explaining import Stall
 from ringgossip.results import Health
 
 _ACTIVITY_WINDOW = 10.0

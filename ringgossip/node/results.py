@@ -18,13 +18,13 @@ from ringgossip.identity.member import Member
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
 from ringgossip.problems import Problem, verdict
-from ringgossip.protocol.breakers import BreakerView
+from ringgossip.protocol.links.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
 from ringgossip.protocol.replicas.predecessors import FORKED, Stays
-from ringgossip.protocol.reports import Amount, Arrival, NodeView, problems_of
 from ringgossip.protocol.requests.answers import DrainReport, Short, SyncReport, SyncRequest
-from ringgossip.protocol.views import ArtifactView, Found
+from ringgossip.protocol.status.reports import Amount, Arrival, NodeView, problems_of
+from ringgossip.protocol.status.views import ArtifactView, Found
 from ringgossip.results import Artifact, BreakerShape, DrainResult, SyncResult
 from ringgossip.strategies import NEVER, Plan
 

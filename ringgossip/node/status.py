@@ -49,7 +49,7 @@ from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.unsent import UnsentData
 from ringgossip.problems import HEALTHY, NOTE, Problem, problem
 from ringgossip.protocol.core import BY_BULK
-from ringgossip.protocol.views import TransferView, UploadView
+from ringgossip.protocol.status.views import TransferView, UploadView
 from ringgossip.results import BreakerShape, Health
 
 _REPORT_INTERVAL = 5.0

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from ringgossip import events
 from ringgossip._base.bounded import put_newest
-from ringgossip.protocol.explaining import Stall
 from ringgossip.protocol.replicas.survivors import FORGET_EPHEMERAL
+from ringgossip.protocol.status.explaining import Stall
 
 RECEIVED = "receive"
 SENT = "send"

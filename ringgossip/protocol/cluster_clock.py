@@ -8,8 +8,8 @@ have no vote: one token can create any number of them.
 from typing import Final
 
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import LINK, Out, Send
+from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import JOINED
 from ringgossip.wire.messages import WallClock

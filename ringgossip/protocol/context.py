@@ -4,11 +4,11 @@ from dataclasses import dataclass
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.identity import PeerId
-from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.cluster_clock import ClusterClock
-from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import Draw, Signer
 from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.links.breakers import Breakers
+from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules

@@ -12,8 +12,8 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import DATAGRAM, LINK, Draw, Knock, LinkId, Out, Send
+from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, Knocked, KnockWanted, Message
 from ringgossip.wire.seal import OVERHEAD_BYTES

@@ -17,7 +17,6 @@ from typing import Any
 from ringgossip.events import PeerProtocolError
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import (
     LINK,
     NOTICES,
@@ -31,6 +30,7 @@ from ringgossip.protocol.core import (
     Signer,
     Tell,
 )
+from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Member, Membership
 from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata
 from ringgossip.protocol.peer.queries import MemberQueries

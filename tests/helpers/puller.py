@@ -11,7 +11,6 @@ from ringgossip.config import Bandwidth
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import (
     Abandon,
     AcceptBody,
@@ -26,6 +25,7 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import BreakerSettings, DownloadSettings, RuleSettings
 from ringgossip.wire.messages import GetChunks, GetPages, Message, Page

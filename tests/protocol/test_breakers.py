@@ -13,8 +13,6 @@ from puller import Puller
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import BreakerClosed, BreakerOpened, signal
 from ringgossip.identity import Address
-from ringgossip.protocol.breakers import Breakers
-from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import (
     BY_ASKING,
     BY_BULK,
@@ -26,6 +24,8 @@ from ringgossip.protocol.core import (
     RouteWorked,
     Tell,
 )
+from ringgossip.protocol.links.breakers import Breakers
+from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.settings import BreakerSettings, LinkSettings, RuleSettings
 from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.world import PeerSpec, World

@@ -10,7 +10,7 @@ from ringgossip.config.settings import Budget
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest, page_changes
 from ringgossip.protocol.core import AcceptBody, BeginPartial, DiscardBody, LinkId, SendChunk, SendPages
-from ringgossip.protocol.rate_limits import TokenBucket
+from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.compression import SLOW_LINE, Compression

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import BY_DIALLING, DATAGRAM, NEVER, CloseLink, Dial, LinkId, RouteFailed, Send
+from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.settings import LinkSettings
 from ringgossip.wire.messages import DialMe
 

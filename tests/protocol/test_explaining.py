@@ -15,8 +15,8 @@ from ringgossip.config.settings import Budget, DiskRules
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import OperationFailed
 from ringgossip.events import BudgetSpent
-from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.settings import RuleSettings
+from ringgossip.protocol.status.explaining import Explanation
 from ringgossip.simulation.stories import workload
 from ringgossip.simulation.world import PeerSpec, World
 

@@ -3,8 +3,8 @@
 from artifacts import manifest_of, peer
 from puller import ME, pulling
 
-from ringgossip.protocol.connections import distance, nearest
 from ringgossip.protocol.download.pull import MAX_PARTIAL_SOURCES
+from ringgossip.protocol.links.connections import distance, nearest
 from ringgossip.wire.messages import HaveMore
 
 PEERS = [peer(number) for number in range(1, 41)]

@@ -4,14 +4,14 @@ from random import Random
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import (
+from ringgossip.protocol.core import NeedLink
+from ringgossip.protocol.links.connections import (
     AT_ONCE_OLD,
     MAX_HOLD,
     QUIET,
     SLOW_DIAL,
     Overlay,
 )
-from ringgossip.protocol.core import NeedLink
 from ringgossip.protocol.settings import LinkSettings
 
 BOOT = 1_800_000_000

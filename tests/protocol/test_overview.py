@@ -6,7 +6,8 @@ from cores import core, world_of
 from ringgossip.identity.member import MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.problems import problem
-from ringgossip.protocol.reports import (
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.protocol.status.reports import (
     Amount,
     Arrival,
     NodeView,
@@ -17,7 +18,6 @@ from ringgossip.protocol.reports import (
     problems_of,
     verdict,
 )
-from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 

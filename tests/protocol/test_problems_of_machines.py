@@ -7,8 +7,8 @@ from cores import core, world_of
 
 from ringgossip.config.settings import Budget, RetentionRule
 from ringgossip.content.record import ArtifactKey
-from ringgossip.protocol.explaining import Stall
 from ringgossip.protocol.settings import RuleSettings
+from ringgossip.protocol.status.explaining import Stall
 from ringgossip.simulation.specs import PeerSpec
 
 KEY = ArtifactKey("models", "giver", "a.pth")

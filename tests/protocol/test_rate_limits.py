@@ -5,7 +5,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.protocol.rate_limits import TokenBucket
+from ringgossip.protocol.links.rate_limits import TokenBucket
 
 STEPS = st.lists(
     st.tuples(st.floats(0, 3), st.integers(1, 5000)), min_size=1, max_size=40

@@ -4,8 +4,8 @@ from cores import core, world_of
 
 from ringgossip.kinds import KINDS
 from ringgossip.problems import problem
-from ringgossip.protocol.reports import HOURS, REPORT_TIMEOUT, STALE, LastDay
 from ringgossip.protocol.settings import RuleSettings
+from ringgossip.protocol.status.reports import HOURS, REPORT_TIMEOUT, STALE, LastDay
 from ringgossip.simulation.faults.builtin import Pause
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World

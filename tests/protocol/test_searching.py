@@ -5,7 +5,7 @@ from cores import core, world_of
 
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.protocol.views import PAGE, Found, Wanted
+from ringgossip.protocol.status.views import PAGE, Found, Wanted
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 

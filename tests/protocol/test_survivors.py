@@ -9,7 +9,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactLost, CopiesMissing, PeerLost, VersionLost
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.protocol.views import ArtifactView
+from ringgossip.protocol.status.views import ArtifactView
 from ringgossip.simulation.world import PeerSpec, World
 
 KEY = ArtifactKey("games", "worker", "games.db")

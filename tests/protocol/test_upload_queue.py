@@ -7,7 +7,7 @@ import pytest
 from artifacts import peer
 
 from ringgossip.identity import PeerId
-from ringgossip.protocol.rate_limits import TokenBucket
+from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
 from ringgossip.protocol.upload.upload_queue import Requester, UploadQueue, Wanted
 

@@ -12,8 +12,8 @@ from ringgossip.config import PeerConfig
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.errors import UsageError
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import Overlay
 from ringgossip.protocol.download.zones import deal
+from ringgossip.protocol.links.connections import Overlay
 from ringgossip.protocol.settings import LinkSettings
 
 PEERS = [PeerId(hash_bytes(str(number).encode())[:16]) for number in range(200)]

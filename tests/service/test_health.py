@@ -7,7 +7,7 @@ import pytest
 
 from ringgossip.node.health import Facts, health_of, problems_in, summary_of
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.explaining import Stall
+from ringgossip.protocol.status.explaining import Stall
 
 WELL = Facts(
     node="gpu-1",

@@ -12,7 +12,7 @@ from ringgossip.events import StrangerRefused
 from ringgossip.identity import Address
 from ringgossip.node.health import Watch
 from ringgossip.node.tally import _MAX_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally
-from ringgossip.protocol.explaining import Stall
+from ringgossip.protocol.status.explaining import Stall
 
 MODEL = "models/gpu-1/a/b.pth"
 

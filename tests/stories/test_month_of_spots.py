@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import ConfigError
-from ringgossip.protocol import reports
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.survivors import Survivors
+from ringgossip.protocol.status import reports
 from ringgossip.simulation import read_story, run_story
 
 STORY = Path(__file__).parents[2] / "simulations" / "month_of_spots.yaml"

@@ -58,7 +58,7 @@ class Route(Protocol):
 # Every route has a circuit breaker per destination, and one for the route itself (for example when a proxy is
 # down). An open breaker moves the route behind the others until it expires or the route succeeds. Only a
 # route with `rests` set is skipped entirely meanwhile. The core decides how often to dial a peer that no
-# route reaches (`protocol/breakers.py`).
+# route reaches (`protocol/links/breakers.py`).
 
 FIRST_PAUSE = 60.0  # seconds; doubles with each failure in a row
 _MAX_BREAKERS = 4096  # The oldest breaker is evicted beyond this.

@@ -13,8 +13,8 @@ from ringgossip.node.collecting import Collector
 from ringgossip.node.engine import Engine
 from ringgossip.node.results import found_to_json, route_text
 from ringgossip.node.verbs.lookup import artifact_key, find_record, local_artifact
-from ringgossip.protocol.explaining import Explanation
-from ringgossip.protocol.views import Wanted
+from ringgossip.protocol.status.explaining import Explanation
+from ringgossip.protocol.status.views import Wanted
 from ringgossip.results import Artifact
 
 _MAX_ROUTES = 3  # Most routes to other nodes that `explain` describes.

@@ -9,7 +9,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.results import overview_to_json, reach_to_json
 from ringgossip.node.status import Monitor
 from ringgossip.node.verbs.arguments import require_positive
-from ringgossip.protocol.reports import REPORT_TIMEOUT
+from ringgossip.protocol.status.reports import REPORT_TIMEOUT
 from ringgossip.results import Extended, GoneNode, Member, Retired
 
 _ECHO_RETRY = 0.5  # Seconds to wait for the echo of a test datagram before resending it.

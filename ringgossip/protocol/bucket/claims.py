@@ -9,8 +9,8 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.jobs import FetchChunks, Upload
 from ringgossip.protocol.bucket.key_holders import KeyHolders
-from ringgossip.protocol.connections import Unsent
 from ringgossip.protocol.core import NEVER, Out
+from ringgossip.protocol.links.connections import Unsent
 from ringgossip.wire.messages import BucketBusy
 
 _LONG: Final = 4.0  # seconds until a job is claimed; less than a newcomer waits before it fetches

@@ -30,7 +30,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.catalog.backlog import BATCH, Backlog
 from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, NeedLink, Out, Send, SendArchived
-from ringgossip.protocol.rate_limits import PeerQuota
+from ringgossip.protocol.links.rate_limits import PeerQuota
 from ringgossip.protocol.routine.outline import Outline
 from ringgossip.protocol.settings import AntiEntropySettings
 from ringgossip.wire.messages import (

@@ -10,9 +10,9 @@ from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.chunk_picker import Availability
+from ringgossip.protocol.links.connections import nearest
 
 # The most partial holders (peers downloading the same content) to request from at once. Without a limit, each
 # upload queue is as long as the cluster is large, and most chunks are hedged and arrive twice. With 8, a

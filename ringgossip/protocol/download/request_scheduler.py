@@ -23,15 +23,15 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
-from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Out, RouteFailed, RouteWorked, Send
 from ringgossip.protocol.download.chunk_picker import pick
 from ringgossip.protocol.download.pull import ALL, ASKING, MAX_PARTIAL_SOURCES, Phase, Pull
 from ringgossip.protocol.download.sources import Ask, ChunkSource
 from ringgossip.protocol.download.zones import Zones
 from ringgossip.protocol.lag import Lag
+from ringgossip.protocol.links.breakers import Breakers
+from ringgossip.protocol.links.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 from ringgossip.wire.messages import CancelChunks, GetChunks, GetPages

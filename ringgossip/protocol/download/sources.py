@@ -1,7 +1,7 @@
 """The linked peers that we download from, their outstanding requests, and the search for more holders.
 
 A peer that has our `Interest` in a content announces which chunks it has and receives. Besides known holders,
-only a few *neighbours* get the `Interest`, the same ones for every content (`protocol/connections.py`). The
+only a few *neighbours* get the `Interest`, the same ones for every content (`protocol/links/connections.py`). The
 cost of a chunk in messages and connections therefore does not grow with the cluster. More neighbours are
 added when nothing arrives, or when links are so slow that messages are negligible next to chunks. Links to
 unlinked holders are opened a few at a time.
@@ -15,11 +15,11 @@ from ringgossip._base.bounded import put_newest
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import LINK, NEVER, Draw, NeedLink, Out, Send
 from ringgossip.protocol.download.pull import ALL, ASKING, Pull, Referral
 from ringgossip.protocol.lag import Lag
-from ringgossip.protocol.rate_limits import TokenBucket
+from ringgossip.protocol.links.connections import nearest
+from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.wire.messages import Interest
 

@@ -7,10 +7,10 @@ from ringgossip._base.text import names_text
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
-from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import BY_ASKING, BY_DIALLING, Out, Tell
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.sources import ChunkSource
+from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Inventory
 

@@ -16,7 +16,6 @@ from ringgossip.content.chunks import chunk_count
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import kinds_by_rank
-from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Finalise, Out, RouteFailed, Send
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.bodies import Bodies
@@ -32,9 +31,10 @@ from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.sources import HolderSearch
 from ringgossip.protocol.download.supply import BucketSource, Supply
 from ringgossip.protocol.lag import Lag
+from ringgossip.protocol.links.breakers import Breakers
+from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.wire.messages import Interest

@@ -18,10 +18,10 @@ from typing import Final
 from ringgossip._base.bit_set import full_set
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Pull, Stripes
 from ringgossip.protocol.download.sources import Ask, ChunkSource
+from ringgossip.protocol.links.connections import nearest
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import rendezvous
 from ringgossip.protocol.settings import DownloadSettings

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from ringgossip._base.backoff import Backoff
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.connections import distance
 from ringgossip.protocol.core import NEVER, Dial, Out
+from ringgossip.protocol.links.connections import distance
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import JOINED
 

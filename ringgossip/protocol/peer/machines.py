@@ -21,7 +21,6 @@ from ringgossip.identity.member import MemberState
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.bucket.bucket import BucketMachine
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.catalog.admission import Admission
@@ -33,13 +32,13 @@ from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.cluster_clock import ClusterClock
-from ringgossip.protocol.connections import Dialing, Overlay, Unsent
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BY_DIALLING, NEVER, Choose, Draw, LinkId, Machine, Restored, Signer
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
-from ringgossip.protocol.explaining import Explainer
 from ringgossip.protocol.key_rotation import KeyRotation
+from ringgossip.protocol.links.breakers import Breakers
+from ringgossip.protocol.links.connections import Dialing, Overlay, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import (
     MemberFacts,
@@ -77,7 +76,6 @@ from ringgossip.protocol.replicas.survivors import Substitution, Survivors
 from ringgossip.protocol.replicas.undo import Undo
 from ringgossip.protocol.replicas.unsent import UnsentVersions
 from ringgossip.protocol.replicas.verification import Verification
-from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
 from ringgossip.protocol.requests.requests import Requests, Signals
 from ringgossip.protocol.requests.tasks import Tasks
@@ -86,6 +84,8 @@ from ringgossip.protocol.routine.audience import Audience
 from ringgossip.protocol.routine.batches import Batches
 from ringgossip.protocol.routine.outline import Outline
 from ringgossip.protocol.settings import ProtocolSettings
+from ringgossip.protocol.status.explaining import Explainer
+from ringgossip.protocol.status.reports import Reports
 from ringgossip.protocol.token_extensions import TokenExtensions
 from ringgossip.protocol.upload.budget import Forwarding
 from ringgossip.protocol.upload.serving import Serving

@@ -11,7 +11,6 @@ from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.newcomers import Contacts
 from ringgossip.protocol.catalog.pointing import Pointing
-from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.lateness import Arrears
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import EMPTY, FORMATS, LEAF, max_streams
@@ -24,10 +23,11 @@ from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import Heard
 from ringgossip.protocol.replicas.copies import Purpose, are_enough
-from ringgossip.protocol.reports import Overview, overview
 from ringgossip.protocol.requests.answers import Short, SyncProgress
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.protocol.views import Search, Views
+from ringgossip.protocol.status.explaining import Waiting
+from ringgossip.protocol.status.reports import Overview, overview
+from ringgossip.protocol.status.views import Search, Views
 
 _LONG_GONE = 3600.0  # seconds after which lists of members fold an absent one into a line
 

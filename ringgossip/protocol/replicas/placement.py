@@ -19,8 +19,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET, Contents
 from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.catalog.rollback import source_of
-from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import NEVER, Draw, Out
+from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules

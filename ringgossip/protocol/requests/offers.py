@@ -18,8 +18,8 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
+from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.eligibility import No
-from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted

@@ -28,7 +28,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
-from ringgossip.protocol.rate_limits import TokenBucket
+from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.requests.answers import (
     FAILED,

@@ -10,7 +10,7 @@ from datetime import date
 from ringgossip.config.settings import Budget, Forward
 from ringgossip.events import BudgetSpent
 from ringgossip.protocol.core import NEVER, Effect, Notice, PersistSpent, Spent, Tell
-from ringgossip.protocol.rate_limits import TokenBucket
+from ringgossip.protocol.links.rate_limits import TokenBucket
 
 SPENT = "byte budget spent until"
 

@@ -19,7 +19,7 @@ from itertools import islice
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import nearest
+from ringgossip.protocol.links.connections import nearest
 from ringgossip.protocol.upload.upload_queue import Wanted
 
 COPIES = 2

@@ -39,8 +39,8 @@ from ringgossip.protocol.core import (
     Spent,
 )
 from ringgossip.protocol.lag import Lag
+from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.weights import kind_rank
-from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.budget import Account

@@ -23,7 +23,6 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, make_record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import (
     AcceptBody,
     BeginPartial,
@@ -37,6 +36,7 @@ from ringgossip.protocol.core import (
     SendChunk,
 )
 from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
