@@ -45,7 +45,7 @@ from ringgossip.net.routes.proxy import ProxyRoute
 from ringgossip.net.sockets import look_up
 from ringgossip.net.tls import Handshaker, Refused
 from ringgossip.node.housekeeping import expiry
-from ringgossip.node.membership_problems import address_taken
+from ringgossip.node.monitoring.membership_problems import address_taken
 from ringgossip.node.results import folders_to_json
 from ringgossip.node.seed_names import addresses_of
 from ringgossip.problems import ERROR, HEALTHY, Problem

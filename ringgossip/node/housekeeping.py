@@ -32,7 +32,7 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
-from ringgossip.node.membership_problems import TOKEN_WARNING
+from ringgossip.node.monitoring.membership_problems import TOKEN_WARNING
 from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Effect, Tell

@@ -26,13 +26,13 @@ from ringgossip.net.thread_pools import Executor, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.collecting import Collector
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.disk_forecast import sample_disk
 from ringgossip.node.engine import Engine, boot_of
 from ringgossip.node.event_listeners import EventBus
 from ringgossip.node.extracting import Extractor
 from ringgossip.node.faults import first_of
 from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
+from ringgossip.node.monitoring.disk_forecast import sample_disk
 from ringgossip.node.own_address import own_addresses
 from ringgossip.node.peer import Peer
 from ringgossip.node.publisher import Publisher

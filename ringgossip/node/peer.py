@@ -16,9 +16,9 @@ from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
+from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.shares import Shares
-from ringgossip.node.status import Monitor
 from ringgossip.node.stopping import Stopping
 from ringgossip.node.verbs.listing import ListingVerbs
 from ringgossip.node.verbs.membership import MembershipVerbs

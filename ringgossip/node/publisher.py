@@ -29,8 +29,8 @@ from ringgossip.folders.mirror.statements import NO_STATEMENT, SaveStatements, S
 from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, Unfinished
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
+from ringgossip.node.cut_models import Expectation, check_save
 from ringgossip.node.engine import Engine
-from ringgossip.node.saves import Expectation, check_save
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.storage.files.disk import only

@@ -17,7 +17,7 @@ from ringgossip.errors import PeerGone
 from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
 from ringgossip.node.housekeeping import changed_last_copies
-from ringgossip.node.status import Monitor
+from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.results import DrainResult
 

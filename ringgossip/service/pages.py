@@ -30,8 +30,8 @@ from prometheus_client.registry import Collector
 from ringgossip import __version__
 from ringgossip.events import EVENTS
 from ringgossip.kinds import KINDS
+from ringgossip.node.monitoring.tally import BUCKETS, RECEIVED, SENT, Durations, Tally
 from ringgossip.node.peer import Peer
-from ringgossip.node.tally import BUCKETS, RECEIVED, SENT, Durations, Tally
 from ringgossip.service.http import Feed, Page, Pages, Query, json_page
 
 # --- metrics ----------------------------------------------------------------------------------

@@ -15,9 +15,9 @@ from ringgossip.config import load_config
 from ringgossip.errors import PeerGone
 from ringgossip.identity.authority import DAY, create_cluster, enroll
 from ringgossip.identity.tokens import join, make_token
-from ringgossip.node.health import Watch
 from ringgossip.node.joining import Joining
-from ringgossip.node.membership_problems import membership_problems
+from ringgossip.node.monitoring.health import Watch
+from ringgossip.node.monitoring.membership_problems import membership_problems
 from ringgossip.protocol.core import NEVER
 from ringgossip.service.host import open_peer
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from ringgossip.config.settings import DiskRules
-from ringgossip.node.disk_forecast import DiskForecast
+from ringgossip.node.monitoring.disk_forecast import DiskForecast
 from ringgossip.protocol.policy.eligibility import DiskUse
 
 GB = 10**9

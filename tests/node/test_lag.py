@@ -13,8 +13,8 @@ from ringgossip.service.host import open_peer
 
 @pytest.mark.trio
 async def test_late_games_are_the_first_line_on_both_sides(config, tmp_path, monkeypatch, publishes_at_once):
-    monkeypatch.setattr("ringgossip.node.lag._MAX_LAG", 0.0)
-    monkeypatch.setattr("ringgossip.node.status._REPORT_INTERVAL", 0.1)
+    monkeypatch.setattr("ringgossip.node.monitoring.lag._MAX_LAG", 0.0)
+    monkeypatch.setattr("ringgossip.node.monitoring.status._REPORT_INTERVAL", 0.1)
     games = tmp_path / "a.jsonl"
     games.write_text("{}\n")
     slow = Bandwidth(receive_bytes_per_second=10_000)

@@ -11,7 +11,7 @@ import trio
 
 from ringgossip.errors import OperationFailed
 from ringgossip.folders.mirror.statements import SaveStatements
-from ringgossip.node import saves
+from ringgossip.node import cut_models
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import parse_entry
 from tests.node import test_layouts as distributed
@@ -44,7 +44,7 @@ async def test_metadata_without_shards_gives_way_to_its_whole_folder(run: Run) -
 
 @on_peers()
 async def test_killed_save_does_not_replace_a_folder_without_parts(run: Run) -> None:
-    with patch.object(saves, "parts_of", return_value=b""):
+    with patch.object(cut_models, "parts_of", return_value=b""):
         await run.save(*full("checkpoint_0"))
     await run.a.stop()
     await restart(run)

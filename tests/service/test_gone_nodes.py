@@ -1,7 +1,7 @@
 """Verdicts and metrics about nodes and artifacts that are gone."""
 
 from ringgossip.events import CopyConfirmed
-from ringgossip.node.tally import Tally
+from ringgossip.node.monitoring.tally import Tally
 from ringgossip.protocol.status.reports import node_lost
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from ringgossip.node.health import Facts, health_of, problems_in, summary_of
+from ringgossip.node.monitoring.health import Facts, health_of, problems_in, summary_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.status.explaining import Stall
 

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import ringgossip
 from ringgossip import events
 from ringgossip.kinds import KINDS
-from ringgossip.node.tally import Tally
+from ringgossip.node.monitoring.tally import Tally
 from ringgossip.service.pages import COUNTERS, Metrics, PeerCollector
 
 MODEL = "models/gpu-1/m.pth"

@@ -10,8 +10,8 @@ import trio.testing
 from ringgossip import events
 from ringgossip.events import StrangerRefused
 from ringgossip.identity import Address
-from ringgossip.node.health import Watch
-from ringgossip.node.tally import _MAX_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally
+from ringgossip.node.monitoring.health import Watch
+from ringgossip.node.monitoring.tally import _MAX_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally
 from ringgossip.protocol.status.explaining import Stall
 
 MODEL = "models/gpu-1/a/b.pth"

@@ -36,7 +36,7 @@ from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
-from ringgossip.node.membership_problems import rights_remedy
+from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
 
 _MAX_WARNINGS: Final = 5

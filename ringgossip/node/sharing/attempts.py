@@ -34,9 +34,9 @@ from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import find_target
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
+from ringgossip.node.cut_models import Expectation, Stump
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import Outcome, PathTaken, Postponed, Publication
-from ringgossip.node.saves import Expectation, Stump
 from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars

@@ -16,7 +16,7 @@ from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
-from ringgossip.node.membership_problems import rights_remedy
+from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.sharing.dropped import DroppedFolders
 from ringgossip.node.sharing.fetching import FetchedFolder

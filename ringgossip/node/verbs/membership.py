@@ -6,8 +6,8 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip.node.engine import Engine
+from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.results import overview_to_json, reach_to_json
-from ringgossip.node.status import Monitor
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.status.reports import REPORT_TIMEOUT
 from ringgossip.results import Extended, GoneNode, Member, Retired

@@ -11,7 +11,7 @@ from ringgossip._base.text import count_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
-from ringgossip.node.tally import Tally
+from ringgossip.node.monitoring.tally import Tally
 from ringgossip.problems import HEALTHY, UNHEALTHY, Problem, problem, urgency, verdict
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.status.explaining import Stall

@@ -20,16 +20,16 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.collecting import Collector
 from ringgossip.node.continued_games import ContinuedGames
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Listener
 from ringgossip.node.first_contact import FirstContact
-from ringgossip.node.gauges import gauges_of
 from ringgossip.node.gone_nodes import GoneNodes
-from ringgossip.node.health import Facts, Watch, health_of, problems_in, summary_of
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
-from ringgossip.node.lag import NodeLag
-from ringgossip.node.membership_problems import membership_problems
+from ringgossip.node.monitoring.disk_forecast import DiskForecast
+from ringgossip.node.monitoring.gauges import gauges_of
+from ringgossip.node.monitoring.health import Facts, Watch, health_of, problems_in, summary_of
+from ringgossip.node.monitoring.lag import NodeLag
+from ringgossip.node.monitoring.membership_problems import membership_problems
 from ringgossip.node.overlays import OverlayWatch
 from ringgossip.node.polling import Poll
 from ringgossip.node.results import (

@@ -1,0 +1,1 @@
+"""What a running peer reports about itself: its status, health, problems and metrics."""
