@@ -56,14 +56,14 @@ def numbers(name: str) -> tuple[int, ...]:
     return tuple(int(digits) for digits in _VARYING.findall(name) if digits)
 
 
-def template(name: str) -> str:
+def pattern_of(name: str) -> str:
     """Return what names have in common that differ only in counters, ids and scores."""
     return _VARYING.sub("*", name)
 
 
 def mirror_series(kind: str, name: str) -> int:
     """Return the series of a name in a mirrored folder. It differs from that of any `newest` rule."""
-    return series_id(kind, f"\0{template(name)}")
+    return series_id(kind, f"\0{pattern_of(name)}")
 
 
 def is_mirrored(record: Record) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from typing import Final
 
-from ringgossip.content.order import template
+from ringgossip.content.order import pattern_of
 from ringgossip.content.record import Record
 
 _HASH_BYTES: Final = 2
@@ -47,8 +47,8 @@ def without_notes(times: Mapping[str, int], last_file: str = "") -> list[str]:
 
 def parts_of(has_data: Mapping[str, bool]) -> bytes:
     """Return the parts of a checkpoint, given the relative path of each file, and whether it has data."""
-    parts = set(map(template, has_data))
-    for part, files in Counter(template(path) for path in has_data if has_data[path]).items():
+    parts = set(map(pattern_of, has_data))
+    for part, files in Counter(pattern_of(path) for path in has_data if has_data[path]).items():
         parts |= {part + "\0" * count for count in range(1, min(files, _MAX_COUNTED) + 1)}
     return _packed(parts)
 

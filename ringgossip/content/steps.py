@@ -20,7 +20,7 @@ from itertools import combinations, groupby
 from typing import Final, Protocol
 
 from ringgossip._base.text import names_text
-from ringgossip.content.order import is_mirrored, template
+from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
@@ -78,7 +78,7 @@ class Step:
         if machines := self.absent_machines():
             return f"{self.folder} lacks the files of {names_text(machines)}"
         lacking = self.before.shape - _shape(self.files)
-        files = sorted(file.name for file in self.before.saved if template(file.name) in lacking)
+        files = sorted(file.name for file in self.before.saved if pattern_of(file.name) in lacking)
         return f"{self.folder}, from {names_text(sorted(self.machines))}, lacks files like {files[-1]}"
 
 
@@ -111,7 +111,7 @@ class Steps:
         if changed is not None and self._read and changed.kind == KIND:
             for folder in numbered_folders(changed.name):
                 self._read.pop(folder, None)
-                self._series.pop(template(folder), None)
+                self._series.pop(pattern_of(folder), None)
 
     def forget(self) -> None:
         """Drop what was worked out, because records may be listed or unlisted without a change."""
@@ -130,7 +130,7 @@ class Steps:
 
     def like(self, folder: str) -> dict[str, Step]:
         """Return the steps with a folder's pattern, the oldest first; none if they all have one author."""
-        pattern = template(folder)
+        pattern = pattern_of(folder)
         if len(self._authors.get(pattern, ())) < 2:
             return {}
         if self._expired_until != self._catalog.expired_until:
@@ -150,7 +150,7 @@ class Steps:
 
     def inside(self, folder: str) -> list[Record]:
         """Return the listed files of all authors in a numbered folder."""
-        records = self._folders.get(template(folder), {}).get(folder, {}).values()
+        records = self._folders.get(pattern_of(folder), {}).get(folder, {}).values()
         return [record for record in records if not self._catalog.unlisted(record)]
 
     def is_whole(self, record: Record, has: Callable[[Record], bool]) -> bool:
@@ -207,7 +207,7 @@ class Steps:
 def numbered_folders(name: str) -> list[str]:
     """Return the folders above a name that have a number or id, with their slashes, the outermost first."""
     parts = name.removesuffix("/").split("/")[:-1]
-    return ["/".join(parts[: at + 1]) + "/" for at, part in enumerate(parts) if template(part) != part]
+    return ["/".join(parts[: at + 1]) + "/" for at, part in enumerate(parts) if pattern_of(part) != part]
 
 
 def _folders_of(record: Record | None) -> list[tuple[str, str]]:
@@ -215,11 +215,11 @@ def _folders_of(record: Record | None) -> list[tuple[str, str]]:
         return []
     if not (record.withdrawn or is_mirrored(record)) or is_bundle(record):
         return []
-    return [(folder, template(folder)) for folder in numbered_folders(record.name)]
+    return [(folder, pattern_of(folder)) for folder in numbered_folders(record.name)]
 
 
 def _shape(files: Iterable[Record]) -> Counter[str]:
-    return Counter(map(template, {file.name for file in files}))
+    return Counter(map(pattern_of, {file.name for file in files}))
 
 
 def _is_joint(files: Iterable[Record]) -> bool:
@@ -259,14 +259,16 @@ def _is_a_run(folder: str, files: list[Record]) -> bool:
     times: dict[str, dict[str, list[int]]] = {}  # by pattern and author
     inner: dict[str, list[Record]] = {}
     for file in files:
-        times.setdefault(template(file.name), {}).setdefault(file.origin, []).append(file.life.saved_at)
+        times.setdefault(pattern_of(file.name), {}).setdefault(file.origin, []).append(file.life.saved_at)
         below = numbered_folders(file.name.removeprefix(folder))
         inner.setdefault(below[0] if below else "", []).append(file)
     if any(max(own) - min(own) > SAME_STEP for authors in times.values() for own in authors.values()):
         return True
     # A step may have joint folders in it too: `model_0/` and `optimizer_0/`. But they leave together.
-    joint = {template(below) for below, together in inner.items() if _is_joint(together)}
-    departures = {(template(below), min(file.life.published_at for file in inner[below])) for below in inner}
+    joint = {pattern_of(below) for below, together in inner.items() if _is_joint(together)}
+    departures = {
+        (pattern_of(below), min(file.life.published_at for file in inner[below])) for below in inner
+    }
     counts = Counter(pattern for pattern, _ in departures)
     return (len(joint) == 1 and "" not in joint) or any(counts[pattern] > 1 for pattern in joint)
 

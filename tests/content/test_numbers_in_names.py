@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.order import numbers, template
+from ringgossip.content.order import numbers, pattern_of
 
 
 @pytest.mark.parametrize(
@@ -17,9 +17,9 @@ from ringgossip.content.order import numbers, template
     ],
 )
 def test_names_of_one_series_share_a_template_and_rise(earlier, later):
-    assert template(earlier) == template(later)
+    assert pattern_of(earlier) == pattern_of(later)
     assert numbers(earlier) < numbers(later)
 
 
 def test_words_are_no_ids():
-    assert template("face-1.pt") != template("beef-1.pt")
+    assert pattern_of("face-1.pt") != pattern_of("beef-1.pt")

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.checkpoints import last_file
-from ringgossip.content.order import is_older, template
+from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import index_of
@@ -116,11 +116,11 @@ class Planner:
 
     def has_like(self, slot: Slot) -> bool:
         """Return whether a slot, or one whose path differs only in numbers or ids, holds a delivery."""
-        pattern = template(slot.path)
+        pattern = pattern_of(slot.path)
         delivered = (
             path for path, entry in list(self.entries.items()) if entry.contents and not entry.is_away
         )
-        return pattern in map(template, delivered)
+        return pattern in map(pattern_of, delivered)
 
     def since(self, slot: Slot) -> float:
         """Return the Unix time at which a slot's rule first applied, also in an earlier run; else inf."""

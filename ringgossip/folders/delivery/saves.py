@@ -25,7 +25,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from ringgossip._base.backoff import Backoff
-from ringgossip.content.order import is_older, template
+from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
@@ -95,7 +95,7 @@ class SaveDeliveries:
     def marked(self, slot: Slot) -> None:
         """Schedule the slots that wait for the step of one that has changed. It may be our own file."""
         for folder in numbered_folders(slot.name) if self._by_step else ():
-            for other in [other for other in self._by_step if template(other) == template(folder)]:
+            for other in [other for other in self._by_step if pattern_of(other) == pattern_of(folder)]:
                 for waiting in filter(self._waiting.__contains__, self._by_step.pop(other)):
                     self._folder.schedule(waiting)
 
@@ -299,8 +299,8 @@ class SaveDeliveries:
         """Return whether the folder has a file like this one, or is getting one from a whole save."""
         if self._folder.has_like(slot):
             return True
-        pattern = template(record.name)
-        alike = (other for other in self._query.listed(record.kind) if template(other.name) == pattern)
+        pattern = pattern_of(record.name)
+        alike = (other for other in self._query.listed(record.kind) if pattern_of(other.name) == pattern)
         return any(self._versions(other, now).obtainable.choose(other.name) for other in alike)
 
     def _is_far_behind(self, slot: Slot, newest: Record, waited: float) -> bool:

@@ -7,7 +7,7 @@ A later version does not make a name later: an evaluator's results in `checkpoin
 from collections.abc import Collection
 from typing import Final
 
-from ringgossip.content.order import position, template
+from ringgossip.content.order import pattern_of, position
 from ringgossip.content.record import Record
 
 _CONTINUES: Final = 60_000  # milliseconds for which a folder is new
@@ -60,4 +60,4 @@ def folders_above(name: str) -> list[str]:
 
 
 def _pattern_in_folder(name: str) -> tuple[str, str]:
-    return "".join(folders_above(name)[-1:]), template(name)
+    return "".join(folders_above(name)[-1:]), pattern_of(name)

@@ -34,7 +34,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.order import is_mirrored, mirror_series, template
+from ringgossip.content.order import is_mirrored, mirror_series, pattern_of
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Life, Record, publication_of, series_id
 from ringgossip.content.saves import MAX_NAMED, SavedFile, pack_successors
@@ -157,12 +157,12 @@ class Mirror:
     def unaccounted(self, settling: Settling, now: float) -> list[Record]:
         """Return the mirrored records, ours and lost trainers', that this mirror does not follow."""
         names = {*settling.seen, *self._known, *self._deleted}
-        patterns = set(map(template, names)) if self._share.kind == "models" else set()
+        patterns = set(map(pattern_of, names)) if self._share.kind == "models" else set()
         found = []
         for record in self._query.listed(self._share.kind):
             if record.name in names or not is_mirrored(record) or self._is_protected(record):
                 continue
-            is_lost = template(record.name) in patterns and self._is_abandoned(record, now)
+            is_lost = pattern_of(record.name) in patterns and self._is_abandoned(record, now)
             if is_lost or record.origin == self._core.name:
                 found.append(record)
         return found
@@ -416,11 +416,11 @@ class Mirror:
         latest: dict[str, float] = {}  # by pattern
         for name in settling.seen if last else ():
             added_at = math.inf if settling.why_withheld(name) else self._additions.times.get(name, 0)
-            latest[template(name)] = max(added_at, latest.get(template(name), 0))
+            latest[pattern_of(name)] = max(added_at, latest.get(pattern_of(name), 0))
         return [
             record
             for records in last
-            if any(latest.get(template(old.name), 0) > self._additions.times[old.name] for old in records)
+            if any(latest.get(pattern_of(old.name), 0) > self._additions.times[old.name] for old in records)
             for record in records
         ]
 
@@ -605,7 +605,7 @@ class Mirror:
 def _may_replace_by_bytes(settling: Settling, save: Save, deleted: list[Record]) -> list[str]:
     """Only a new name replaces `step-5`: a trainer may delete it to make room while `last` is overwritten."""
     names = [name for name in save.files if name in settling.seen]
-    if all(template(record.name) == record.name for record in deleted):
+    if all(pattern_of(record.name) == record.name for record in deleted):
         return names
     return [name for name in names if settling.seen[name].first_found >= save.began_at]
 
@@ -639,8 +639,8 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
 
 
 def _like_deleted(names: Iterable[str], verdict: Verdict) -> list[str]:
-    patterns = {template(record.name) for record in verdict.records}
-    return [name for name in names if template(name) in patterns]
+    patterns = {pattern_of(record.name) for record in verdict.records}
+    return [name for name in names if pattern_of(name) in patterns]
 
 
 def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:

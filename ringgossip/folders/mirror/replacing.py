@@ -15,7 +15,7 @@ from enum import IntEnum, auto
 from heapq import merge
 from typing import NamedTuple
 
-from ringgossip.content.order import position, template
+from ringgossip.content.order import pattern_of, position
 from ringgossip.content.parts import BULK, is_thinner
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.additions import folders_above
@@ -58,7 +58,7 @@ class _Index:
         self._by_pattern: dict[str, list[File]] = {}
         self._saves: dict[tuple[str, int], list[File]] = {}
         for file in files:
-            self._by_pattern.setdefault(template(file.record.name), []).append(file)
+            self._by_pattern.setdefault(pattern_of(file.record.name), []).append(file)
             self._saves.setdefault((file.record.origin, file.added_at), []).append(file)
 
     def successors(self, gone: list[File]) -> list[Record]:
@@ -71,7 +71,7 @@ class _Index:
             return matching
         by_pattern: dict[str, list[File]] = {}
         for file in gone:
-            by_pattern.setdefault(template(file.record.name), []).append(file)
+            by_pattern.setdefault(pattern_of(file.record.name), []).append(file)
         parts = list(map(self._in_one_save, by_pattern.values())) if len(by_pattern) > 1 else []
         return [record for part in parts for record in part] if all(parts) else []
 
@@ -154,10 +154,10 @@ def _matching(gone: list[File], later: Iterable[File]) -> list[Record]:
     """Return one later file of the same pattern for each deleted one; none unless there are enough."""
     unmatched: dict[str, list[Record]] = {}
     for file in gone:
-        unmatched.setdefault(template(file.record.name), []).append(file.record)
+        unmatched.setdefault(pattern_of(file.record.name), []).append(file.record)
     matching = []
     for new in later:
-        candidates = unmatched.get(template(new.record.name), [])
+        candidates = unmatched.get(pattern_of(new.record.name), [])
         fitting = (at for at, old in enumerate(candidates) if _may_replace(new, old))
         if (at := next(fitting, None)) is not None:
             del candidates[at]

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.text import names_text
 from ringgossip.content.chunks import hash_chunks
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.order import numbers, template
+from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.parts import is_thinner, without_notes
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
@@ -79,10 +79,10 @@ def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
     """
     if record.sequence <= record.life.since + 1 or record.life.published_at <= point.step.time[0]:
         return ""
-    pattern = template(point.step.folder)
+    pattern = pattern_of(point.step.folder)
 
     def steps_above(name: str) -> list[str]:
-        return [folder for folder in numbered_folders(name) if template(folder) == pattern]
+        return [folder for folder in numbered_folders(name) if pattern_of(folder) == pattern]
 
     folders = {folder for name in partners_of(record) for folder in steps_above(name)}
     if steps_above(record.name):
@@ -137,7 +137,7 @@ def thinner_saves(models: Iterable[Record]) -> dict[Record, str]:
         # A folder that is one artifact is a step itself. The `seed2/` above it is a run.
         folder = "" if record.is_folder else "".join(numbered_folders(record.name)[-1:])
         if step := numbers(folder or record.name):
-            by_step.setdefault((template(folder), step), []).append(record)
+            by_step.setdefault((pattern_of(folder), step), []).append(record)
     series: dict[str, list[list[Record]]] = {}
     for pattern, step in sorted(by_step):
         files = by_step[pattern, step]
@@ -158,5 +158,5 @@ def _lacking(last: list[Record], earlier: list[list[Record]]) -> str:
     shape = shape_of(file.name for file in last)
     if missing := usual.beside(shape) - shape:
         return f"the usual {names_text(sorted(missing))}"
-    alike = (old for files in reversed(earlier) for old in files if template(old.name) in shape)
+    alike = (old for files in reversed(earlier) for old in files if pattern_of(old.name) in shape)
     return next((f"files of {old.name}" for old in alike if any(is_thinner(new, old) for new in last)), "")

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
-from ringgossip.content.order import template
+from ringgossip.content.order import pattern_of
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.additions import folders_above
 from ringgossip.folders.mirror.bystanders import Habit
@@ -179,7 +179,7 @@ class Saves:
             habit.is_log &= seen.done == seen.signature  # An empty file may have got a header since.
         elif not habit.is_log:
             # The writer of a checkpoint may pause with the file open, but has closed the earlier ones.
-            is_open = name in self._marks.being_written and template(name) not in self._closed_patterns
+            is_open = name in self._marks.being_written and pattern_of(name) not in self._closed_patterns
             habit.is_log = habit.looks_like_a_log(seen.signature, now, self._settling.share, is_open=is_open)
         is_database = name in self._marks.databases or seen.evidence is Evidence.SNAPSHOT
         return habit.is_log or is_database
@@ -274,7 +274,7 @@ class Saves:
         finished = _finishing_times(records)
         for record in records:
             if record.life.partners:
-                put_newest(self._closed_patterns, template(record.name), None, MAX_PATTERNS)
+                put_newest(self._closed_patterns, pattern_of(record.name), None, MAX_PATTERNS)
             habit = self._habits.get(record.name)
             is_whole_folder = record.name.endswith("/") and record.name not in self._states
             if not (is_whole_folder or (habit and (habit.is_log or habit.is_restless))):
@@ -387,7 +387,7 @@ class Saves:
         save.lacking = self._usual.beside(save.shape) - save.shape
         self._last_sent = save
         for name in filterfalse(self._marks.being_written.__contains__, due):
-            put_newest(self._closed_patterns, template(name), None, MAX_PATTERNS)
+            put_newest(self._closed_patterns, pattern_of(name), None, MAX_PATTERNS)
         if why and len(save.sent) > _MAX_SENT:
             save.files = {name: shape for name, shape in save.files.items() if name not in save.sent}
             save.sent = {}
@@ -435,7 +435,7 @@ class Saves:
         """A writer alone shows nothing: a mapped or growing file stays open between its saves."""
         seen = self._settling.seen[name]
         is_shorter = seen.done is not None and seen.signature.size < seen.done.size
-        return name in self._marks.being_written and (is_shorter or template(name) in self._closed_patterns)
+        return name in self._marks.being_written and (is_shorter or pattern_of(name) in self._closed_patterns)
 
     def _is_complete(self, due: list[str]) -> bool:
         """Return whether the unsent files complete the current save, or are a complete save of their own."""
@@ -526,11 +526,11 @@ class Saves:
             if usual <= total(rest.values()):
                 return self._left_over_before(cut, rest, usual)
             return self._unsent_beside(cut, usual)
-        first = self._first_cuts.get(template(cut), save)
-        put_newest(self._first_cuts, template(cut), first, MAX_PATTERNS)
+        first = self._first_cuts.get(pattern_of(cut), save)
+        put_newest(self._first_cuts, pattern_of(cut), first, MAX_PATTERNS)
         partners = self._unsent_beside(cut, save.shape) if first is save else []
         # Of a series of folders that are one artifact each, every one is a save of its own.
-        return [name for name in partners if not (name.endswith("/") and template(name) == template(cut))]
+        return [name for name in partners if not (name.endswith("/") and pattern_of(name) == pattern_of(cut))]
 
     def _unsent_beside(self, cut: str, patterns: Shape) -> list[str]:
         """Include an earlier save that has yet to leave, and has lost this file to the later one."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
-from ringgossip.content.order import template
+from ringgossip.content.order import pattern_of
 
 _REMEMBERED: Final = 12  # saves of each pattern
 MAX_PATTERNS: Final = 4096  # Random names each have a pattern of their own.
@@ -20,7 +20,7 @@ Shape = Counter[str]
 
 def shape_of(paths: Iterable[str]) -> Shape:
     """Count paths by their pattern."""
-    return Counter(map(template, paths))
+    return Counter(map(pattern_of, paths))
 
 
 def total(shapes: Iterable[Shape]) -> Shape:

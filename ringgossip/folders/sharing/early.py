@@ -23,7 +23,7 @@ from posixpath import basename, dirname, splitext
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
-from ringgossip.content.order import template
+from ringgossip.content.order import pattern_of
 from ringgossip.content.sidecars import CHECKSUMS
 
 QUIET_SECONDS: Final = 0.1  # for a writer to rename or reopen the file, or to begin the next one
@@ -118,18 +118,18 @@ class EarlyFinish:
     def _is_ready(self, name: str, change: Change, now: float) -> bool:
         if not change.is_whole or change.preexisting:
             return False
-        return now >= change.since + QUIET_SECONDS and template(name) not in self._distrusted
+        return now >= change.since + QUIET_SECONDS and pattern_of(name) not in self._distrusted
 
     def _stands_alone(self, name: str, folder: Mapping[str, Signature]) -> bool:
         """Return whether nothing in a file's folder suggests that more of its save is to come."""
-        series = template(name)
+        series = pattern_of(name)
         stem = f"{splitext(series)[0]}."
-        if any(template(other).startswith(stem) for other in folder if other.endswith(_COMPANIONS)):
+        if any(pattern_of(other).startswith(stem) for other in folder if other.endswith(_COMPANIONS)):
             return False  # A reader would find it beside the last checksum or description, or beside none.
         if "/" not in name:
             return True
         if not self._has_version(name):  # A run's folder has earlier steps, unlike a new checkpoint's.
-            return any(self._has_version(other) and template(other) == series for other in folder)
+            return any(self._has_version(other) and pattern_of(other) == series for other in folder)
         # Another large file beside it may be saved next.
         large = (other for other in folder if 2 * folder[other].size >= folder[name].size)
         return all(other == name or _is_bystander(other) for other in large)
@@ -146,10 +146,10 @@ class EarlyFinish:
             if now >= trial.change.since + self._settle_seconds:
                 del self._trials[name]
                 if not trial.has_failed:
-                    self._distrusted.pop(template(name), None)
+                    self._distrusted.pop(pattern_of(name), None)
             elif _was_premature(trial.change, found.get(name), followed_at.get(_folder_of(name))):
                 trial.has_failed = True
-                self._distrusted[template(name)] = None
+                self._distrusted[pattern_of(name)] = None
         while len(self._distrusted) > _MAX_DISTRUSTED:
             del self._distrusted[next(iter(self._distrusted))]
 

@@ -14,7 +14,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import with_facts
-from ringgossip.content.order import is_mirrored, template
+from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.content.sidecars import is_bundle
@@ -44,7 +44,7 @@ class ShareRecords:
         self._query = core.query
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
-        self._last_models: dict[str, Record] = {}  # by template
+        self._last_models: dict[str, Record] = {}  # by pattern
         self._own_folders: set[str] = set()  # published from here, also before the start
         self._mtimes: dict[str, int] = {}  # of each model that the folder has had since the start
 
@@ -84,7 +84,7 @@ class ShareRecords:
         """Return the version by which a new save of a model is judged."""
         if name.endswith("/"):
             return self.listed(name)  # `Authorship` and `Mirror` compare it with other authors and names.
-        return self._query.latest(self._share.kind, name) or self._last_models.get(template(name))
+        return self._query.latest(self._share.kind, name) or self._last_models.get(pattern_of(name))
 
     def is_from_elsewhere(self, name: str) -> bool:
         """Return whether our version of a checkpoint folder was not published from this shared folder."""
@@ -190,7 +190,7 @@ class ShareRecords:
     ) -> None:
         """Note the files that exist at startup, of which `done` are published, and the renames meanwhile."""
         if self._share.kind == "models":
-            self._last_models = {template(record.name): record for record in self._query.listed("models")}
+            self._last_models = {pattern_of(record.name): record for record in self._query.listed("models")}
         self._own_folders |= {name for name in sources if name.endswith("/")}
         self.undated -= self._saved_since_first_publication(settling, found, sources)
         ctimes = {signature.ctime for signature in found.values()}
@@ -259,7 +259,7 @@ class ShareRecords:
     def published(self, file: str, record: Record, is_leftover: bool = False) -> None:
         """Note the record that a file was published with or, if `is_leftover`, that it did not displace."""
         if record.kind == "models":
-            self._last_models[template(record.name)] = record
+            self._last_models[pattern_of(record.name)] = record
             self._mtimes[record.name] = 0 if is_leftover else record.life.modified_ns
         if record.life.parts:
             self._own_folders = set(filter(self.listed, self._own_folders)) | {record.name}

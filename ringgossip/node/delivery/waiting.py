@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip.content.extracts import is_extract
-from ringgossip.content.order import is_older, numbers, position, template
+from ringgossip.content.order import is_older, numbers, pattern_of, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.steps import Step
@@ -305,7 +305,7 @@ def _supersedes(later: Record, lost: Record) -> bool:
     """Return whether a trainer can resume from `later` instead. Another shard of its step will not do."""
     if lost.kind != "models" or is_thinner(later, lost) or position(later) < position(lost):
         return False
-    if template(later.name) != template(lost.name) or numbers(later.name) <= numbers(lost.name):
+    if pattern_of(later.name) != pattern_of(lost.name) or numbers(later.name) <= numbers(lost.name):
         return False
     # Another file that was written at the same time may be the next rank's.
     if later.origin == lost.origin:
@@ -315,6 +315,8 @@ def _supersedes(later: Record, lost: Record) -> bool:
 
 def _is_of_the_save_before(earlier: Record, lost: Record) -> bool:
     """Return whether a replacement trainer can resume from `earlier`, if a part of the next save is lost."""
-    is_alike = template(earlier.name) == template(lost.name) and numbers(earlier.name) < numbers(lost.name)
+    is_alike = pattern_of(earlier.name) == pattern_of(lost.name) and numbers(earlier.name) < numbers(
+        lost.name
+    )
     is_of_a_save = lost.kind == "models" and bool(lost.life.partners)
     return is_of_a_save and is_alike and earlier.life.published_at < lost.life.published_at

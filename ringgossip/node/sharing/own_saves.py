@@ -12,7 +12,7 @@ from pathlib import Path
 
 import trio
 
-from ringgossip.content.order import numbers, template
+from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.record import Record
 from ringgossip.content.steps import numbered_folders
 from ringgossip.errors import OperationFailed
@@ -65,7 +65,7 @@ class OwnSaves:
         for path, record in there.items() if self._folders else ():
             top = Path(str(path).removesuffix(record.name.removesuffix("/")))
             for folder in numbered_folders(record.name):
-                series.setdefault(template(str(top / folder)), []).append(top / folder)
+                series.setdefault(pattern_of(str(top / folder)), []).append(top / folder)
         return list(series.values())
 
     def require_whole(self, record: Record, path: Path) -> None:

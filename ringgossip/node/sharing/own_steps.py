@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from ringgossip.content.order import numbers, template
+from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Life, Record
 from ringgossip.content.steps import KIND, Step, numbered_folders
@@ -211,7 +211,7 @@ def _replace(path: Path, content: bytes) -> None:
 
 def _series(step: str) -> tuple[str, str]:
     """Return the folder that a step is in, and its pattern: one seed of a sweep does not follow another."""
-    return step.removesuffix("/").rpartition("/")[0], template(step)
+    return step.removesuffix("/").rpartition("/")[0], pattern_of(step)
 
 
 def _cut_names(mirror: SharedFolder) -> dict[str, str]:
@@ -230,6 +230,6 @@ def _partial_folders(top: Path, point: ResumePoint, whole: set[str]) -> Iterator
     broken = {step.folder: why for step, why in point.broken.items()}
     siblings = next(os.walk(top / point.step.parent), ("", [], []))[1]
     for folder in (f"{point.step.parent}{name}/" for name in siblings):
-        if template(folder) == template(last) and numbers(folder) > numbers(last) and folder not in whole:
+        if pattern_of(folder) == pattern_of(last) and numbers(folder) > numbers(last) and folder not in whole:
             broken.setdefault(folder, f"no machine has finished {folder}")
     return ((top / folder, why) for folder, why in sorted(broken.items()) if (top / folder).is_dir())

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from ringgossip.content.order import is_mirrored, template
+from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
@@ -76,10 +76,10 @@ class JointSteps:
         elif not self._is_missing(lacking) or (step := self._step_of(lacking)) is None:
             return False
         elif lacking.withdrawn:
-            job = template(step.folder)
+            job = pattern_of(step.folder)
             if len(self._turns.get(job, ())) != 1:
                 return False  # Its successor decides. Only `latest` must go between the two.
-        elif (job := template(step.folder)) not in self._turns:
+        elif (job := pattern_of(step.folder)) not in self._turns:
             self._begin(job, list(self._steps.like(step.folder).values()), now)
         if job in self._turns and key_hash in self._turns[job][0]:
             return False

@@ -12,7 +12,7 @@ from bisect import bisect
 from typing import Final, NamedTuple
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.order import numbers, position, template
+from ringgossip.content.order import numbers, pattern_of, position
 from ringgossip.content.parts import BULK
 from ringgossip.content.record import Life, Record
 from ringgossip.kinds import KINDS
@@ -23,7 +23,7 @@ _MAX_POSITION: Final = 2**63 - 1
 
 
 class _Batch(NamedTuple):
-    """Names of one template whose files all existed when the first of them was published."""
+    """Names of one pattern whose files all existed when the first of them was published."""
 
     found_at: int
     names: list[tuple[tuple[int, ...], int]]  # the numbers and the position of each, sorted
@@ -37,7 +37,7 @@ class Positions:
         self._catalog = catalog
         self._series = series
         self._highest: dict[str, int] = {}  # by kind
-        self._batches: dict[tuple[str, str], _Batch] = {}  # the last one, by kind and template
+        self._batches: dict[tuple[str, str], _Batch] = {}  # the last one, by kind and pattern
 
     def assign(self, draft: Draft, life: Life) -> int:
         """Return `Life.position` for a new version with these terms; 0 if the record need not state it."""
@@ -114,7 +114,7 @@ class Positions:
 
     def _batch_for(self, kind: str, name: str, life: Life) -> _Batch:
         """Return the last batch if this file existed when that was found; otherwise begin a new one."""
-        key = (kind, template(name))
+        key = (kind, pattern_of(name))
         last = self._batches.get(key)
         if last is not None and numbers(name) and 0 < life.saved_at <= last.found_at <= life.published_at:
             return last

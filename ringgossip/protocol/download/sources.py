@@ -1,7 +1,7 @@
 """The linked peers that we download from, their outstanding requests, and the search for more holders.
 
 A peer that has our `Interest` in a content announces which chunks it has and receives. Besides known holders,
-only a few *neighbours* get the `Interest`, the same ones for every content (`protocol/links/connections.py`). The
+only a few *neighbours* get the `Interest`, the same ones for every content (`links/connections.py`). The
 cost of a chunk in messages and connections therefore does not grow with the cluster. More neighbours are
 added when nothing arrives, or when links are so slow that messages are negligible next to chunks. Links to
 unlinked holders are opened a few at a time.
