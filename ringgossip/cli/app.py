@@ -16,7 +16,7 @@ from ringgossip import __version__
 GROUPS = {
     "Get started": {
         "start": ("ringgossip.cli.start", "create a cluster, share folders, and run the peer"),
-        "join": ("ringgossip.cli.peer", "join a cluster with a token, and run the peer"),
+        "join": ("ringgossip.cli.join", "join a cluster with a token, and run the peer"),
         "stop": ("ringgossip.cli.stop", "stop the local peer, and report what stayed behind"),
         "demo": ("ringgossip.cli.demo", "run five peers and a writer on this machine, and check them"),
         "help": ("ringgossip.cli.help", "show a page of the manual, or list its pages"),

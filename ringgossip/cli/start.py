@@ -24,9 +24,11 @@ from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN
 from ringgossip._base.paths import exists, is_dir, is_file
 from ringgossip.cli.authority import reads_option, rights_phrase, write_token
 from ringgossip.cli.earlier_cluster import check_new_cluster, check_replacement, mark_folders
+from ringgossip.cli.journal import Journal, try_write
 from ringgossip.cli.options import config_option
 from ringgossip.cli.output import say
-from ringgossip.cli.peer import Journal, check_shares, peer_options, run, try_write
+from ringgossip.cli.peer_options import check_shares, peer_options
+from ringgossip.cli.peer_runner import run
 from ringgossip.config import PeerConfig
 from ringgossip.config.environment import existing_config
 from ringgossip.config.loading import load_config_apart

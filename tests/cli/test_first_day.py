@@ -17,7 +17,7 @@ from waiting import TIMEOUT, until
 from ringgossip._base.locations import token_copy
 from ringgossip.cli import last_start, main
 from ringgossip.cli.authority import authority_and_subject
-from ringgossip.cli.peer import folder_flags
+from ringgossip.cli.peer_options import folder_flags
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import OperationFailed

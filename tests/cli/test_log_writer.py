@@ -4,7 +4,8 @@ from threading import Event
 
 from waiting import TIMEOUT
 
-from ringgossip.cli import log_writer, peer
+from ringgossip.cli import log_writer
+from ringgossip.cli.journal import Journal
 
 
 def test_stopped_reader_blocks_no_caller_and_learns_what_it_lost(monkeypatch):
@@ -15,10 +16,10 @@ def test_stopped_reader_blocks_no_caller_and_learns_what_it_lost(monkeypatch):
         resumed.wait(TIMEOUT)
         lines.append(line.split()[-1])
 
-    monkeypatch.setattr(peer, "note", write)
+    monkeypatch.setattr("ringgossip.cli.journal.note", write)
     monkeypatch.setattr(log_writer, "WRITE_TIMEOUT", 0)
     monkeypatch.setattr(log_writer, "MAX_LINES", 2)
-    journal = peer.Journal()
+    journal = Journal()
     with journal.never_blocking():
         for text in "abcdef":
             journal.tell(text)

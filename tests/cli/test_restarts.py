@@ -283,7 +283,7 @@ def test_sudo_continues_the_node_of_its_user_as_that_user(joined, monkeypatch, f
     monkeypatch.setattr(other_user, "local_data", lambda _: None)
     monkeypatch.setattr(other_user, "user_data", lambda _: Path("b"))
     monkeypatch.setattr(other_user, "become_sudo_user", lambda: became.append("you"))
-    monkeypatch.setattr("ringgossip.cli.peer.run", lambda joining, *_: ran.append(joining._data))
+    monkeypatch.setattr("ringgossip.cli.join.run", lambda joining, *_: ran.append(joining._data))
     assert main(["join", "@token", *flags.split()]) == 0
     assert (ran, bool(became)) == ([data], is_user)
 

@@ -14,7 +14,7 @@ import pytest
 from waiting import TIMEOUT, until, until_async
 
 from ringgossip.cli import last_start, main, start
-from ringgossip.cli.peer import Journal
+from ringgossip.cli.journal import Journal
 from ringgossip.client import Client
 from ringgossip.config import load_config
 from ringgossip.identity import Address

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.cli import main
-from ringgossip.cli.peer import folder_flags, narrowed_flags
+from ringgossip.cli.peer_options import folder_flags, narrowed_flags
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.model import keys_of, leaves
 from ringgossip.errors import ConfigError

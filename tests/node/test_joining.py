@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.app import app
-from ringgossip.cli.peer import folder_flags
+from ringgossip.cli.peer_options import folder_flags
 from ringgossip.config import ShareFolder, environment, load_config
 from ringgossip.config.environment import token_in_environment
 from ringgossip.errors import ConfigError, UsageError

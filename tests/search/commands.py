@@ -10,7 +10,8 @@ from typing import Any
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN
 from ringgossip._base.log import log
 from ringgossip.cli import start
-from ringgossip.cli.peer import Journal, folder_flags
+from ringgossip.cli.journal import Journal
+from ringgossip.cli.peer_options import folder_flags
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.identity.certificate import read_rights
 from ringgossip.identity.tokens import make_token, read_token, token_text

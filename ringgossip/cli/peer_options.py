@@ -1,0 +1,158 @@
+"""The options that `peer`, `join` and `start` share, and the checks of the folders that they name."""
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial, wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ringgossip.cli import last_start
+from ringgossip.cli.journal import Journal, log_option
+from ringgossip.cli.options import KINDS_HELP
+from ringgossip.errors import UsageError
+
+if TYPE_CHECKING:
+    from ringgossip.config import PeerConfig, ShareFolder
+
+
+def peer_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Add the options of every peer. The command receives those that set keys of node.yaml as `flags`."""
+
+    @wraps(command)
+    def function(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[str], **options: Any) -> int:
+        from ringgossip.cli.other_user import become_sudo_user, data_of_sudo_user
+
+        addresses = {key: options.pop(key) for key in last_start.ADDRESS_FLAGS}
+        keys = {key: options.pop(key) for key in ("exclude", "replace", "by_node")}
+        entries = folder_flags(share, deliver, mirror, **keys)
+        named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
+        if (data := data_of_sudo_user(options["data"], options["config_path"], named)) is not None:
+            user = become_sudo_user()
+            Journal(options["log_format"]).tell(f"running as {user}, who owns the node in {data}")
+            options["data"] = str(data)
+        return command(flags=entries | addresses, **options)
+
+    folders: dict[str, Any] = {"multiple": True, "metavar": "KIND=DIR"}
+    for option in (
+        log_option,
+        click.option(
+            "--verbose", is_flag=True, help="Log every event, not only membership changes and problems."
+        ),
+        click.option(
+            "--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line."
+        ),
+        click.option(
+            "--status", metavar="HOST:PORT", help="Serve the cluster page, such as on 127.0.0.1:8790."
+        ),
+        click.option(
+            "--advertise",
+            metavar="HOST:PORT,...",
+            help="How other machines reach this one. [default: the address of its default route]",
+        ),
+        click.option(
+            "--listen", metavar="HOST:PORT", help="The address to listen on. [default: 0.0.0.0:7946]"
+        ),
+        click.option(
+            "--by-node", is_flag=True, help="Deliver to DIR/NODE/NAME, so that equal names do not collide."
+        ),
+        click.option(
+            "--replace",
+            is_flag=True,
+            help="If a file of yours is in the way of a delivery, rename it to a backup.",
+        ),
+        click.option(
+            "--exclude",
+            multiple=True,
+            metavar="GLOB",
+            help="Do not publish these files and folders of --share and --mirror; repeatable.",
+        ),
+        click.option(
+            "--deliver", **folders, help="Put the cluster's files of this kind into DIR; repeatable."
+        ),
+        click.option(
+            "--mirror", **folders, help="Like --share, and what your program rotates out of DIR expires."
+        ),
+        click.option("--share", **folders, help=f"Publish the files in DIR; repeatable. {KINDS_HELP}"),
+    ):
+        option(function)
+    return function
+
+
+def folder_flags(
+    share: Iterable[str],
+    deliver: Iterable[str],
+    mirror: Iterable[str] = (),
+    exclude: Iterable[str] = (),
+    replace: bool = False,
+    by_node: bool = False,
+) -> dict[str, Any]:
+    """Return the entries that `--share`, `--deliver` and `--mirror` add to node.yaml, by key.
+
+    `exclude` applies to each shared folder, and `replace` and `by_node` to each delivered one.
+    """
+    from ringgossip.config import DeliverRule, ShareFolder
+
+    def entry(flag: str, rule: Callable[..., object], text: str) -> object:
+        kind, _, folder = text.partition("=")
+        if not folder.strip():
+            raise UsageError(f"{flag} {text!r}: write KIND=DIR, for example {flag} models=./checkpoints")
+        path = Path(os.path.abspath(os.path.expanduser(folder)))  # noqa: PTH100, PTH111 (keeps symlinks)
+        if path.is_file():
+            raise UsageError(f"{flag} {text!r}: that is a file; name its folder")
+        try:
+            return rule(kind=kind, folder=path)
+        except UsageError as error:
+            why = str(error).removeprefix("kind: ").removeprefix("mirror: ")
+            raise UsageError(f"{flag} {text!r}: {why}") from None
+
+    globs = tuple(dict.fromkeys(exclude))
+    if not all(glob.strip() for glob in globs):
+        raise UsageError("--exclude is empty: give a name or a glob, such as wandb or '*.log'")
+    shared = partial(ShareFolder, exclude=globs)
+    delivered = partial(DeliverRule, replace=replace, by_node=by_node or None)
+    shares = (
+        *(entry("--share", shared, text) for text in share),
+        *(entry("--mirror", partial(shared, mirror=True), text) for text in mirror),
+    )
+    rules = tuple(entry("--deliver", delivered, text) for text in deliver)
+    if globs and not shares:
+        raise UsageError(
+            "--exclude applies to the folders of --share and --mirror, and there is none: add one"
+        )
+    if (replace or by_node) and not rules:
+        flag = "--replace" if replace else "--by-node"
+        raise UsageError(f"{flag} applies to the folders of --deliver, and there is none: add one")
+    return {"share": shares, "deliver": rules}
+
+
+def narrowed_flags(config: "PeerConfig", flags: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning for each flag whose folder has only entries with a `match:`, which replace the flag."""
+    from ringgossip.config.loading import has_folder
+    from ringgossip.filters import globs_of
+
+    for key, done in (("share", "shared from"), ("deliver", "delivered to")):
+        for flag in flags.get(key, ()):
+            entries = (entry for entry in getattr(config, key) if has_folder([entry], flag.kind, flag.folder))
+            globs = [glob for entry in entries for glob in globs_of(entry.match)]
+            if globs and "*" not in globs:
+                yield (
+                    f"only {flag.kind} that match {', '.join(globs)} are {done} {flag.folder}, because "
+                    f"`{key}:` replaces the flag for that folder; remove `match:` if you need the others"
+                )
+
+
+def check_shares(config: "PeerConfig", shares: "Iterable[ShareFolder]") -> None:
+    """Raise `UsageError` if one of `shares` would publish this node's keys."""
+    from ringgossip.node.sharing.selection import Selection
+
+    for share in shares:
+        top, selection = share.folder.resolve(), Selection(share.match, share.exclude)
+        for secret in (config.data.resolve(), config.credentials.resolve()):
+            if secret.is_relative_to(top) and not selection.ignores_any(
+                "/".join(secret.parts[len(top.parts) :])
+            ):
+                raise UsageError(
+                    f"sharing {share.folder} would publish the keys in {secret}: share a subfolder"
+                )
