@@ -34,7 +34,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.storage.files.disk import only
-from ringgossip.storage.published.publishing import Prepared, Progress
+from ringgossip.storage.published.prepared import Prepared, Progress
 
 _Answer = Published | PublishRefused
 # A call into the core: it takes a ticket (request id) and the current time, and returns effects.

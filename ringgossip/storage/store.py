@@ -59,8 +59,11 @@ from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.index.archive import StoredArchive
 from ringgossip.storage.index.connection import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.layout import Layout, Space
-from ringgossip.storage.published.publishing import Prepared, Progress, Publishing
+from ringgossip.storage.published.expanding import Expander
+from ringgossip.storage.published.prepared import Prepared, Progress
+from ringgossip.storage.published.publishing import Publishing
 from ringgossip.storage.published.sources import Sources, is_given_up
+from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.snapshots.overlays import Overlays
@@ -115,8 +118,10 @@ class Store:
             in_place=not shared,
         )
         self.whole_copies = self._holdings.whole_copies
-        self._publishing = Publishing(holdings=self._holdings, live=live)
-        self.overlays = Overlays(holdings=self._holdings, publishing=self._publishing)
+        unsigned = Unsigned(holdings=self._holdings, live=live)
+        self._publishing = Publishing(holdings=self._holdings, live=live, unsigned=unsigned)
+        self._expander = Expander(holdings=self._holdings, live=live, unsigned=unsigned)
+        self.overlays = Overlays(holdings=self._holdings, live=live, expander=self._expander)
         self._is_open = False
         reserve = Reserve(holdings=self._holdings, space=self._space, spares=self._spares)
         self._receiving = Receiving(
@@ -155,7 +160,7 @@ class Store:
         # What one part of the store does alone.
         self.data = layout.data  # with symlinks resolved
         self.save_stop_reason = layout.save_stop_reason
-        self.discard = self._publishing.discard
+        self.discard = unsigned.discard
         self.temporary_path = self._publishing.temporary_path
         self.is_misnamed = self._publishing.is_misnamed
         self.has_lines = self._publishing.has_lines
@@ -341,14 +346,14 @@ class Store:
 
     def _expand_predecessors(self) -> None:
         if self._is_open:
-            self._publishing.make_predecessors_whole(lambda: self._is_open)
+            self._expander.make_predecessors_whole(lambda: self._is_open)
 
     def expand_delta(self, record: Record, wanted: Callable[[], bool] = lambda: True) -> None:
         """Expand our delta snapshot to a full file for `path_of`; stops once `wanted()` is False.
 
         Raises `StoreError`, for example if the disk is full; the version is then unchanged.
         """
-        self._publishing.expand_delta(record, wanted)
+        self._expander.expand_delta(record, wanted)
 
     def is_given_up(self, record: Record) -> bool:
         """Return whether a lost version is ours, and the user removed its source."""

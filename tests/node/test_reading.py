@@ -113,7 +113,7 @@ test_mapped_model_is_hashed_again_too = on_peers()(fill_a_mapping)
 
 
 async def edit_between_the_samples(run: Run) -> bytes:
-    run.a.peer._engine.store._publishing.live.changes_from = 1  # as for a large file, which is not copied
+    run.a.peer._engine.store._publishing._live.changes_from = 1  # as for a large file, which is not copied
     (path := run.folder / "log").write_bytes(Random(0).randbytes(1 << 20))
     await append(path, REST)
     with path.open("r+b", buffering=0) as file:

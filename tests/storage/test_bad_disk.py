@@ -120,9 +120,7 @@ def test_transient_read_error_of_a_source_is_retryable(
     path = tmp_path / "net.bin"
     path.write_bytes(content(MIB))
     with Store.open(tmp_path / "data") as store:
-        monkeypatch.setattr(
-            "ringgossip.storage.published.publishing.read_at", failing_once(read_at, errno.ESTALE)
-        )
+        monkeypatch.setattr("ringgossip.storage.published.files.read_at", failing_once(read_at, errno.ESTALE))
         with pytest.raises(StoreError, match="cannot be read now"):
             store.prepare("models", path, "net.bin")
         assert store.prepare("models", path, "net.bin").size == MIB
@@ -134,7 +132,7 @@ def test_transient_read_error_does_not_withdraw_a_source(
     # The file is unchanged, so the folder watcher would never publish it again.
     path, lost, trouble = tmp_path / "net.bin", [], []
     path.write_bytes(content(MIB))
-    monkeypatch.setattr("ringgossip.storage.published.publishing.clone", lambda *_: False)
+    monkeypatch.setattr("ringgossip.storage.published.files.clone", lambda *_: False)
     with Store.open(
         tmp_path / "data", on_lost=lambda *told: lost.append(told), on_problem=trouble.append
     ) as store:

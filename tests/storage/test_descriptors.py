@@ -31,7 +31,7 @@ def test_clone_on_a_full_disk_is_refused_and_closed(tmp_path: Path, monkeypatch:
     def full(source: int, target: int) -> bool:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("ringgossip.storage.published.publishing.clone", full)
+    monkeypatch.setattr("ringgossip.storage.published.files.clone", full)
     source = tmp_path / "net.bin"
     source.write_bytes(b"weights" * 1000)
     with Store.open(tmp_path / "data") as store:

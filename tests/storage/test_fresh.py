@@ -11,7 +11,7 @@ from ringgossip.net.chunk_bodies import Body, BufferPool, CompressedChunks, Outb
 from ringgossip.protocol.core import SendChunk
 from ringgossip.storage.files.disk import ChunkChanged, Signature
 from ringgossip.storage.holdings import fresh, reader
-from ringgossip.storage.published import publishing
+from ringgossip.storage.published import files
 from ringgossip.storage.store import Store
 
 DATA = content(2 * MIB)
@@ -19,8 +19,8 @@ DATA = content(2 * MIB)
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
-    monkeypatch.setattr(publishing, "clone", lambda *_: False)
-    monkeypatch.setattr(publishing, "has_writer", lambda _: False)
+    monkeypatch.setattr(files, "clone", lambda *_: False)
+    monkeypatch.setattr(files, "has_writer", lambda _: False)
     monkeypatch.setattr(Signature, "is_settled", lambda *_: True)
     monkeypatch.setattr(fresh, "monotonic", lambda: 0.0)
     with Store.open(tmp_path / "data") as opened:
@@ -82,13 +82,13 @@ def test_silent_damage_reaches_no_other_reader(store: Store, rotten: bytes) -> N
 def test_file_that_can_change_unseen_is_not_fresh(
     store: Store, model: Path, monkeypatch, has_writer: bool | None, is_settled: bool
 ) -> None:
-    monkeypatch.setattr(publishing, "has_writer", lambda _: has_writer)
+    monkeypatch.setattr(files, "has_writer", lambda _: has_writer)
     monkeypatch.setattr(Signature, "is_settled", lambda *_: is_settled)
     assert not store.read_fresh(publish(store, model).root, 0, memoryview(bytearray(MIB)))
 
 
 def test_save_that_began_after_the_scan_is_not_published(store: Store, model: Path, monkeypatch) -> None:
-    monkeypatch.setattr(publishing, "has_writer", lambda _: True)
+    monkeypatch.setattr(files, "has_writer", lambda _: True)
     modified = model.stat().st_mtime_ns
     with pytest.raises(Unfinished):
         store.prepare("models", model, model.name, reading=Reading(finished=(len(DATA), modified - 1)))

@@ -56,7 +56,7 @@ def author(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Author]:
 
 
 def store_deltas(author: Author) -> None:
-    author.store._publishing.live.changes_from = 1
+    author.store._publishing._live.changes_from = 1
 
 
 def test_only_complete_lines_are_published(author: Author) -> None:

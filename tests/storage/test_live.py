@@ -10,7 +10,7 @@ import pytest
 from games import large_games
 from stores import fill, publish, read_all, record_of
 
-from ringgossip.storage.published.publishing import Publishing
+from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.store import Store
 
 
@@ -100,14 +100,14 @@ def test_snapshot_discarded_during_concurrent_reuse_is_kept(
     store: Store, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = store.prepare("games", source, "games.db")
-    held = Publishing._held
+    held = Unsigned.held
 
     def meanwhile(*given: Any) -> Any:
         place = held(*given)
         store.discard(first)  # as if by another thread, between the lookup and its registration
         return place
 
-    monkeypatch.setattr(Publishing, "_held", meanwhile)
+    monkeypatch.setattr(Unsigned, "held", meanwhile)
     second = store.prepare("games", source, "again.db")
     assert not second.read and len(list((store.data / "snapshots").iterdir())) == 1
     store.discard(second)

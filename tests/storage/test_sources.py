@@ -94,7 +94,7 @@ def test_a_deleted_predecessor_stops_being_the_delta_base(
 def test_an_older_deleted_version_does_not_lower_the_eviction_flag(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.storage.published.publishing.clone", lambda *_: False)
+    monkeypatch.setattr("ringgossip.storage.published.files.clone", lambda *_: False)
     write(tmp_path, {"net.bin": SHARD})
     with Store.open(tmp_path / "data") as store:
         record = publish(store, tmp_path / "net.bin")
@@ -107,7 +107,7 @@ def test_an_older_deleted_version_does_not_lower_the_eviction_flag(
 def test_a_file_deleted_while_no_peer_ran_is_not_downloaded_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.storage.published.publishing.clone", lambda *_: False)
+    monkeypatch.setattr("ringgossip.storage.published.files.clone", lambda *_: False)
     write(tmp_path, {"net.bin": SHARD})
     with Store.open(tmp_path / "data") as store:
         record = publish(store, tmp_path / "net.bin")

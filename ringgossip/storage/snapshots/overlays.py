@@ -26,8 +26,9 @@ from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import free_bytes, read_at
 from ringgossip.storage.files.places import Place, PlaceKind, live_source
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.published.publishing import Publishing
+from ringgossip.storage.published.expanding import Expander
 from ringgossip.storage.snapshots.changes import MAX_SHARE
+from ringgossip.storage.snapshots.keeping import LiveDatabases
 
 SHED_FROM: Final = 32 * 2**20  # A smaller snapshot is worth more as a file that programs can open.
 IDLE_SECONDS: Final = 20.0  # A younger snapshot is likely to be superseded, or about to be opened.
@@ -41,9 +42,10 @@ _MAX_REMEMBERED: Final = 4096
 class Overlays:
     """Replaces snapshots by overlays. For one caller at a time."""
 
-    def __init__(self, *, holdings: Holdings, publishing: Publishing) -> None:
+    def __init__(self, *, holdings: Holdings, live: LiveDatabases, expander: Expander) -> None:
         self.holdings = holdings
-        self.publishing = publishing
+        self._live = live
+        self._expander = expander
         self.shedding: Record | None = None  # The caller sets it before `shed`, so that it is not pledged.
         self._tried: dict[Path, float] = {}
         self._had_overlay: dict[Path, None] = {}
@@ -64,12 +66,12 @@ class Overlays:
 
     def allow(self, key: ArtifactKey) -> None:
         """See `LiveDatabases.allow_overlays`. Never blocks."""
-        self.publishing.live.allow_overlays(key)
+        self._live.allow_overlays(key)
 
     def shed(self, record: Record, source: Path, wanted: Callable[[], bool]) -> None:
         """If the disk is tight, keep only those chunks of an idle snapshot that differ from `source`."""
         holdings = self.holdings
-        live = self.publishing.live
+        live = self._live
         now = monotonic()
         old = holdings.table.version(record)
         self._tried = {path: at for path, at in self._tried.items() if now < at + _RETRY_SECONDS}
@@ -93,14 +95,14 @@ class Overlays:
         with contextlib.suppress(OSError, StoreError):
             differing = self._differing(old, source, is_current)
             if len(differing) * old.chunk_size <= min(MAX_SHARE * old.size, free_bytes(old.path) / 2):
-                self.publishing.swap(old, live.copy(old, is_current, source, differing))
+                self._expander.swap(old, live.copy(old, is_current, source, differing))
 
     def expand(self, record: Record) -> None:
         """Give a small overlay a full file again, for a program that waits for it. Thread-safe."""
-        live = self.publishing.live
+        live = self._live
         if record.size < (live.changes_from or 0):
             with contextlib.suppress(StoreError):  # The version then has no path, like any delta.
-                self.publishing.expand_delta(record, lambda: True)
+                self._expander.expand_delta(record, lambda: True)
 
     def _differing(self, place: Place, source: Path, wanted: Callable[[], bool]) -> list[int]:
         if (manifest := self.holdings.manifests.get(place.root)) is None:

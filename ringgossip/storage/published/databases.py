@@ -1,0 +1,162 @@
+"""Read an SQLite database for its publication.
+
+Only the snapshot helper opens a live database, and the snapshot is what gets shared.
+"""
+
+import contextlib
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from ringgossip.content.kinds import Inspection, inspect_source
+from ringgossip.content.kinds.games import size_with_wal
+from ringgossip.content.record import (
+    FILE_EPOCH,
+    Record,
+)
+from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading
+from ringgossip.kinds import Kind
+from ringgossip.storage.files.places import PlaceKind
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.index import tables
+from ringgossip.storage.published.opening import locate_inside, unreadable
+from ringgossip.storage.published.prepared import Progress, SourceRead
+from ringgossip.storage.published.source_rows import SourceRows
+from ringgossip.storage.published.unsigned import Unsigned
+from ringgossip.storage.snapshots.keeping import LiveDatabases
+from ringgossip.storage.snapshots.samples import Sample
+
+
+class DatabaseReader:
+    """Takes snapshots, and compares them with the last version. Thread-safe."""
+
+    def __init__(
+        self, *, holdings: Holdings, live: LiveDatabases, rows: SourceRows, unsigned: Unsigned
+    ) -> None:
+        self._holdings = holdings
+        self._live = live
+        self._rows = rows
+        self._unsigned = unsigned
+
+    def read(
+        self,
+        rules: Kind,
+        path: Path,
+        name: str,
+        progress: Progress | None,
+        inside: Path | None,
+        recycle: bool,
+        reading: Reading,
+    ) -> SourceRead:
+        """Take a snapshot, unless the database is known to be unchanged."""
+        if not reading.may_pass and not self._live.helper.may_be_followed(path):
+            raise PassNotDue(f"{path} is not followed")  # before an old file is given up for recycling
+        location = locate_inside(inside, path)
+        readable = Path(reading.moved_to or path)
+        fingerprint = self._live.helper.fingerprint(readable)
+        known = None if reading.stray_wal else self._rows.known(rules, path, fingerprint)
+        last = self._holdings.index.read(partial(tables.last_published, kind=rules.name, name=name))
+        earlier = b"" if last is None or not rules.has_games else self._sample_of(last)
+        # Other content than the last version's must be compared with it, which takes a snapshot.
+        if known is not None and (last is None or last.root == known.root):
+            place = self._unsigned.held(known.root, path, None)
+            if place is not None:
+                self._live.open_source(place)
+                return SourceRead(place, known, Evidence.SNAPSHOT, known=True)
+        if last is not None and _lacks_fields(earlier):
+            earlier = self._sampled_again(last, earlier)
+        if progress is not None:
+            # The helper reports no intermediate progress, only start and end.
+            progress("snapshot", 0, _whole_size(path))
+
+        def still() -> None:
+            if locate_inside(inside, path) != location:
+                raise ArtifactRefused(f"{path} was moved while it was read: it is not published")
+
+        # A database among `files` continues no earlier bytes. Kinds that are not live have no deltas on disk.
+        inspection = Inspection({FILE_EPOCH: ""}) if rules.live else inspect_source(rules.name, path)
+        before = self._rows.last(rules, path) if rules.live else None
+        root = None if before is None else before.root
+        write = partial(self._live.helper.snapshot, readable, earlier=earlier, may_pass=reading.may_pass)
+        write = partial(write, version=(name, 0 if last is None else last.sequence))
+        write = partial(write, stray_wal=reading.stray_wal)
+        try:
+            snapshot = self._live.take(
+                (rules.name, name),
+                None if reading.moved_to else path,
+                write,
+                _whole_size(readable),
+                rules.chunk_size,
+                root,
+                still,
+                recycle,
+            )
+        except StoreError:
+            still()  # The disk is not to blame for a file that has left.
+            raise
+        place = self._unsigned.keep_snapshot(snapshot, path, root, progress)
+        taken = snapshot.taken
+        inspection = taken.inspection() if rules.has_games else inspection
+        row = self._rows.remember(rules, path, taken.source_signature, place, inspection)
+        begun_again = taken.begun_again and last is not None and last.root != place.root
+        read = SourceRead(
+            place,
+            row,
+            Evidence.SNAPSHOT,
+            writer_stall=taken.writer_stall,
+            seconds=taken.seconds,
+            cost=taken.cost,
+            full_pass=taken.full_pass,
+            deletion=taken.deletion,
+        )
+        return read._replace(sample=taken.sample, begun_again=begun_again) if rules.has_games else read
+
+    def _sample_of(self, record: Record) -> bytes:
+        """Return a sample of the games of our own version; empty if it had no games.
+
+        Rollbacks and versions that 0.3.0 published have no stored sample, so their copy is sampled. If that
+        is gone too, the result is a sample that no database continues.
+        """
+        holdings = self._holdings
+        if (stored := holdings.index.read(partial(tables.sample, record=record))) is not None:
+            return stored
+        if record.metadata.get("games_total") == 0 or record.is_jsonl:
+            return b""
+        for place in holdings.table.places(record.root):
+            # A delta cannot be opened. Its base is an earlier version with mostly the same pages.
+            for whole in holdings.table.places(place.base or place.root):
+                if whole.own is None:
+                    with contextlib.suppress(StoreError):
+                        sample = self._live.helper.sample(whole.path)
+                        holdings.index.call(partial(tables.put_sample, record=record, sample=sample))
+                        return sample
+        return Sample().pack()
+
+    def _sampled_again(self, record: Record, stored: bytes) -> bytes:
+        """Replace an older release's sample, which shows fewer deletions, if we have a full copy."""
+        for place in self._holdings.table.places(record.root):
+            if place.own is None and place.kind is not PlaceKind.USER:
+                with contextlib.suppress(StoreError, ArtifactRefused):
+                    sample = Sample.unpack(self._live.helper.examine(place.path))
+                    file = Sample.unpack(stored).file
+                    for table in (sample, *(sample.tables or sample.others)):
+                        table.file = file
+                    self._holdings.index.call(partial(tables.put_sample, record=record, sample=sample.pack()))
+                    return sample.pack()
+        return stored
+
+
+def _lacks_fields(sample: bytes) -> bool:
+    """Return whether an older release has stored this sample."""
+    with contextlib.suppress(msgspec.DecodeError):
+        return len(msgspec.msgpack.decode(sample, type=list[msgspec.Raw])) < len(Sample.__struct_fields__)
+    return False
+
+
+def _whole_size(path: Path) -> int:
+    try:
+        return size_with_wal(path)
+    except OSError as problem:
+        raise unreadable(path, problem) from None

@@ -1,0 +1,129 @@
+"""Read a folder that is one artifact, for its publication.
+
+It is served in place, and must have the same files before and after hashing.
+"""
+
+import contextlib
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+from ringgossip.content.chunks import HASH_BYTES
+from ringgossip.content.folders import Listing, read_listing
+from ringgossip.content.kinds.folders import inspect_folder
+from ringgossip.content.manifest import Manifest
+from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.kinds import Kind
+from ringgossip.storage.files.disk import (
+    Signature,
+)
+from ringgossip.storage.files.folders import (
+    FolderFiles,
+    combine_signatures,
+    list_folder,
+)
+from ringgossip.storage.files.hashing import Hashing
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.index import tables
+from ringgossip.storage.published.opening import locate_inside, unreadable
+from ringgossip.storage.published.prepared import Progress, SourceRead, report_hashed
+from ringgossip.storage.published.source_rows import SourceRows
+from ringgossip.storage.published.unsigned import Unsigned
+
+
+class FolderReader:
+    """Validates and hashes folders. Thread-safe."""
+
+    def __init__(self, *, holdings: Holdings, rows: SourceRows, unsigned: Unsigned) -> None:
+        self._holdings = holdings
+        self._rows = rows
+        self._unsigned = unsigned
+
+    def read(self, rules: Kind, top: Path, progress: Progress | None, inside: Path | None) -> SourceRead:
+        """Read the files of a folder that have changed since its last publication."""
+        if rules.live:
+            raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
+        locate_inside(inside, top)
+        try:
+            listing, signatures = list_folder(top, rules.chunk_size)
+            before = combine_signatures(top, listing, signatures)
+            known = self._rows.known(rules, top, before.pack())
+            place = None if known is None else self._unsigned.held(known.root, top, before)
+            if known is not None and place is not None:
+                return SourceRead(place, known, known=True)
+            unchanged, overwritten = self._unchanged(rules, top, listing, signatures)
+            inspection = inspect_folder(rules.name, top, listing, unchanged)
+            with contextlib.closing(FolderFiles(top, listing)) as files:
+                manifest = Manifest(listing.size, rules.chunk_size, _hash(files, unchanged, progress))
+                if list_folder(top, rules.chunk_size) != (listing, signatures):
+                    raise ArtifactRefused(
+                        f"{top} changed while it was read: publish it when its writer is done"
+                    )
+                self._holdings.manifests.store(manifest)
+                packed = b"".join(signature.pack() for signature in signatures)
+                self._holdings.index.call(
+                    lambda database: tables.put_folder(database, manifest.root, listing.packed, packed)
+                )
+        except NotADirectoryError:
+            raise ArtifactRefused(f"{top} is not a folder, but the name given ends in /") from None
+        except OSError as problem:
+            raise unreadable(Path(problem.filename or top), problem) from None
+        place = Place(PlaceKind.USER, top, before, manifest.root, rules.chunk_size, listing=listing)
+        with contextlib.suppress(StoreError):
+            # Open the files now, so that this version survives their deletion.
+            self._holdings.files.get(place)
+        self._unsigned.refresh(place)
+        row = self._rows.remember(rules, top, before.pack(), place, inspection)
+        return SourceRead(place, row, overwritten=overwritten)
+
+    def _unchanged(
+        self, rules: Kind, top: Path, listing: Listing, signatures: list[Signature]
+    ) -> tuple[dict[str, bytes], bool]:
+        """Return the files unchanged since the folder was last published, as path -> chunk hashes.
+
+        The hashes are those of the whole chunks that the file fills, concatenated. Also return whether a
+        large file was rewritten or replaced: a folder's files are opened by name, so either destroys the old
+        version.
+        """
+        before = self._rows.last(rules, top)
+        row = None if before is None else self._holdings.index.read(partial(tables.folder, root=before.root))
+        manifest = None if before is None else self._holdings.manifests.get(before.root)
+        if row is None or manifest is None or manifest.chunk_size != listing.chunk_size:
+            return {}, False
+        older = read_listing(row[0], manifest.size, manifest.chunk_size)
+        there = dict(zip(_files(older), Signature.unpack_all(row[1]), strict=False))
+        now = dict(zip(_files(listing), signatures, strict=True))
+        chunks = {older.entries[file].path: (first, count) for file, first, count in older.whole_chunks()}
+        both = {path: place for path, place in chunks.items() if path in now and path in there}
+        unchanged = {
+            path: manifest.hashes[first * HASH_BYTES : (first + count) * HASH_BYTES]
+            for path, (first, count) in both.items()
+            if now[path] == there[path]
+        }
+        return unchanged, len(unchanged) < len(both)
+
+
+def _files(listing: Listing) -> list[str]:
+    return [entry.path for entry in listing.entries if entry.is_file]
+
+
+def _hash(files: FolderFiles, known: Mapping[str, bytes], progress: Progress | None) -> bytes:
+    """Return the concatenated hashes of all chunks, without reading the whole chunks of `known` files."""
+    listing = files.listing
+    done = 0
+
+    def hash_range(start: int, length: int) -> bytes:
+        with Hashing(files.read_at, length, listing.chunk_size, start) as hashing:
+            return hashing.result(partial(report_hashed, progress, listing.size))
+
+    hashes = []
+    for file, _, count in listing.whole_chunks():
+        length = count * listing.chunk_size
+        if (there := known.get(listing.entries[file].path)) is not None and len(there) == count * HASH_BYTES:
+            hashes.append(there)
+        else:
+            hashes.append(hash_range(done, length))
+        done += length
+    hashes.append(hash_range(done, listing.size - done))
+    return b"".join(hashes)

@@ -1,0 +1,196 @@
+"""Retain the content of a source from its reading until its record is signed.
+
+No version refers to that content meanwhile, so nothing else would keep its snapshot or reflink.
+"""
+
+import contextlib
+from collections import OrderedDict
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from threading import Lock, get_ident
+from typing import Final
+
+from ringgossip.content.record import (
+    Record,
+)
+from ringgossip.errors import StoreError
+from ringgossip.storage.files.disk import (
+    Signature,
+    remove,
+)
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.index import tables
+from ringgossip.storage.published.prepared import Prepared, Progress, SourceRead
+from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
+
+_PENDING: Final = 4096  # maximum number of sources prepared but not yet signed
+
+
+@dataclass(slots=True)
+class Waiting:
+    """One content of a name that waits for its record."""
+
+    place: Place
+    source: str
+    users: int = 1  # reference count: preparations of the same content under this name
+    overwritten: bool = False  # Saving this version destroyed the previous one; expect the same again.
+    sample: bytes = b""  # of a database's games; stored with its record
+
+
+class Unsigned:
+    """Prepared sources that wait for their signed record. Thread-safe."""
+
+    def __init__(self, *, holdings: Holdings, live: LiveDatabases) -> None:
+        self._holdings = holdings
+        self._live = live
+        self._waiting: OrderedDict[tuple[str, str, bytes], Waiting] = OrderedDict()
+        # By thread id, the place that the thread is preparing and has not added to `_waiting` yet.
+        self._in_hand: dict[int, Place] = {}
+        self._lock = Lock()
+        holdings.table.is_prepared = self._is_prepared
+
+    def _is_prepared(self, place: Place) -> bool:
+        """Equal databases share a snapshot, whose other versions may be dropped before ours is signed."""
+        if place.kind is not PlaceKind.SNAPSHOT:
+            return False
+        is_in_hand = place in list(self._in_hand.values())  # It moves from here to `_waiting`.
+        return is_in_hand or any(waiting.place is place for waiting in list(self._waiting.values()))
+
+    # --- while a source is read -------------------------------------------------------------------
+
+    def held(self, root: bytes, path: Path, signature: Signature | None) -> Place | None:
+        """Return the existing place of a source's content, whether stored or still waiting to be signed."""
+        for place in self._holdings.table.places(root):
+            if place.kind is not PlaceKind.USER:
+                with contextlib.suppress(StoreError):
+                    self._holdings.reader.verify(place)
+        with self._lock:
+            waiting = [entry.place for entry in self._waiting.values() if entry.place.root == root]
+            for place in self._holdings.table.places(root) + waiting:
+                if _serves_source(place, path, signature):
+                    self._in_hand[get_ident()] = place
+                    return place
+        return None
+
+    def refresh(self, place: Place) -> None:
+        """Move versions to `place` if their file at the same path was replaced by an identical one."""
+        for old in self._holdings.table.places(place.root):
+            same_path = old.kind is PlaceKind.USER and old.path == place.path
+            if same_path and self._holdings.copies.replace(old, place):
+                for record in place.records:
+                    row = self._holdings.copies.row(record, place)
+                    self._holdings.index.call(partial(tables.put_holding, row=row))
+
+    def keep_snapshot(
+        self, snapshot: Snapshot, path: Path, before: bytes | None, progress: Progress | None
+    ) -> Place:
+        """Store a new snapshot of `path`, whose previous one has the root `before`; return its place."""
+        manifest = snapshot.manifest
+        if progress is not None:
+            progress("snapshot", manifest.size, manifest.size)
+        place = self.held(manifest.root, path, None)
+        if place is not None:
+            self._live.forget(snapshot)  # The source was written to, but its content is identical.
+            self._live.open_source(place)
+            return place
+        place = self._live.keep(snapshot)
+        try:
+            self._holdings.manifests.store(manifest, before or b"")
+        except BaseException:
+            # Delete the snapshot, which may be what filled the disk.
+            self._holdings.files.forget(place)
+            self._live.settled(place)
+            clear(place.path)
+            raise
+        return place
+
+    def end_reading(self) -> None:
+        """Stop protecting the place that `held` has returned to this thread."""
+        with self._lock:
+            self._in_hand.pop(get_ident(), None)
+
+    # --- until it is signed -----------------------------------------------------------------------
+
+    def retain(self, kind: str, name: str, source: str, taken: SourceRead) -> list[Waiting]:
+        """Retain a source until it is signed; return the entries that this displaces."""
+        key = (kind, name, taken.place.root)
+        waiting = Waiting(taken.place, source, overwritten=taken.overwritten, sample=taken.sample)
+        displaced = []
+        with self._lock:
+            earlier = self._waiting.pop(key, None)
+            if earlier is not None:
+                waiting.users += earlier.users
+                waiting.overwritten |= earlier.overwritten
+                displaced.append(earlier)
+            self._waiting[key] = waiting
+            while len(self._waiting) > _PENDING:
+                displaced.append(self._waiting.popitem(last=False)[1])
+        return displaced
+
+    def waiting_for(self, record: Record) -> Waiting | None:
+        """Return the prepared source that a record was signed for."""
+        with self._lock:
+            return self._waiting.get((record.kind, record.name, record.root))
+
+    def persisted(self, record: Record) -> None:
+        """Forget a prepared source whose version now holds its content."""
+        with self._lock:
+            self._waiting.pop((record.kind, record.name, record.root), None)
+
+    def discard(self, prepared: Prepared) -> None:
+        """Release a prepared source that will not be signed."""
+        key = (prepared.kind, prepared.name, prepared.root)
+        with self._lock:
+            waiting = self._waiting.get(key)
+            if waiting is not None:
+                waiting.users -= 1
+                waiting = None if waiting.users else self._waiting.pop(key)
+        if waiting is not None:
+            self.release(waiting.place)
+
+    def _is_being_prepared(self, place: Place) -> bool:
+        """The caller holds the lock."""
+        return place in (*(waiting.place for waiting in self._waiting.values()), *self._in_hand.values())
+
+    def release(self, place: Place) -> None:
+        """Delete our copy unless a version or another preparation uses it."""
+        with self._lock:
+            if self._is_being_prepared(place):
+                return
+        if place in self._holdings.table.places(place.root):
+            if place.kind is PlaceKind.SNAPSHOT and not place.records:
+                self._holdings.copies.clear_base(place.root)
+            return
+        self._holdings.files.forget(place)
+        self._live.settled(place)
+        if place.kind is not PlaceKind.USER:
+            remove(place.path)
+
+    def delete_private_copy(self, copy: Place) -> None:
+        """Delete a private copy, unless a preparation uses it."""
+        with self._lock:
+            is_removed = not self._is_being_prepared(copy) and self._holdings.table.remove_copy(copy)
+        if is_removed:
+            self._holdings.copies.delete(copy)
+
+
+def _serves_source(place: Place, path: Path, signature: Signature | None) -> bool:
+    """Return whether a place with the right content can also hold a new version of the source at `path`."""
+    match place.kind:
+        case PlaceKind.USER:
+            return place.path == path and place.signature == signature
+        case PlaceKind.CLONE | PlaceKind.SNAPSHOT:
+            return True
+        case PlaceKind.CHANGES:
+            return place.source is None or place.source.path == path  # An overlay depends on its own source.
+        case _:
+            return False
+
+
+def clear(*paths: Path) -> None:
+    """Delete unreferenced files of ours, ignoring errors."""
+    for path in paths:
+        with contextlib.suppress(OSError):
+            remove(path)
