@@ -7,7 +7,6 @@ import pytest
 import trio
 
 from ringgossip.folders.delivery.saves import SaveDeliveries
-from ringgossip.folders.mirror import saves
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from tests.node.test_accidents import files
 from tests.node.test_mirror import REST, Run, on_peers
@@ -298,7 +297,7 @@ async def test_save_beyond_the_limit_arrives_and_is_replaced_only_by_as_many_fil
     first, thin, last = (
         [f"step-{step}/part-{at}" for at in range(count)] for step, count in enumerate((9, 7, 9))
     )
-    with patch.object(saves, "MAX_TOGETHER", 4):
+    with patch("ringgossip.folders.mirror.save.MAX_TOGETHER", 4):
         await run.save(*first)
         await run.save(*thin, delete="step-0")
         assert files(run) == {*first, *thin}

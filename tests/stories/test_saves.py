@@ -5,7 +5,7 @@ import yaml
 from lifecycle_stories import Ending, play, short
 
 from ringgossip.errors import ConfigError
-from ringgossip.folders.mirror.saves import Saves
+from ringgossip.folders.mirror.holds import Holds
 from ringgossip.simulation.stories.schema import story_of
 
 PEERS = "peers: [{name: a, share: [{kind: models, mirror: true}]}, {name: b, deliver: [{kind: models}]}]"
@@ -30,7 +30,7 @@ def test_reader_keeps_the_last_whole_save_of_a_killed_program() -> None:
 
 
 def test_save_that_leaves_beside_a_cut_file_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Saves, "_held_by_cut_files", lambda saves: {})
+    monkeypatch.setattr(Holds, "update", lambda holds, now: None)
     with pytest.raises(AssertionError, match="a file of an unfinished save was delivered"):
         play(KILLED)
 

@@ -42,7 +42,7 @@ from ringgossip.content.steps import Step
 from ringgossip.folders.mirror.additions import Additions, folders_above
 from ringgossip.folders.mirror.joint_steps import step_of_deleted, with_other_machines
 from ringgossip.folders.mirror.replacing import File, LaterSaves, Standing, Verdict
-from ringgossip.folders.mirror.saves import LONGEST_WAIT, Save, by_quiet_moments
+from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.folders.sharing.folders import PARTLY_DELETED
 from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.kinds import KINDS

@@ -12,7 +12,7 @@ import trio
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import TINY_BYTES
-from ringgossip.folders.mirror.saves import Batch
+from ringgossip.folders.mirror.save import Batch
 from ringgossip.folders.sharing.settling import Settling
 
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.

@@ -22,7 +22,8 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.events import Event
 from ringgossip.folders.mirror.cut_shards import cut_shards
-from ringgossip.folders.mirror.saves import Batch, Saves
+from ringgossip.folders.mirror.save import Batch
+from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.folders.sharing.folders import (
     LINK_TO_JOINT_STEP,

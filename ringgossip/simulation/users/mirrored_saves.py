@@ -9,7 +9,8 @@ from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.saves import SavedFile
-from ringgossip.folders.mirror.saves import Batch, Saves
+from ringgossip.folders.mirror.save import Batch
+from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.mirror.statements import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Settling

@@ -1,0 +1,114 @@
+"""Find the files of a mirror that have changed since the last scan, and classify them.
+
+Logs, databases and deliveries change too, but are no part of any save (`bystanders.py`).
+"""
+
+from collections.abc import Collection, Iterable
+from itertools import filterfalse
+from typing import NamedTuple
+
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.signature import Signature
+from ringgossip.content.order import pattern_of
+from ringgossip.folders.mirror.bystanders import Habit
+from ringgossip.folders.mirror.usual import MAX_PATTERNS, Shape, shape_of
+from ringgossip.folders.sharing.folders import PARTLY_DELETED
+from ringgossip.folders.sharing.reading import Evidence
+from ringgossip.folders.sharing.settling import Settling
+
+
+class Difference(NamedTuple):
+    """How a scan differs from the one before it."""
+
+    changed: list[str]  # including the new ones
+    preexisting: list[str]  # the new ones that were saved before the start
+    gone: dict[str, Habit]
+
+
+class Changes:
+    """What successive scans show of each file of one mirror."""
+
+    def __init__(self, settling: Settling) -> None:
+        self._settling = settling
+        self._marks = settling.scanner
+        self._settle = settling.share.settle_seconds
+        self.states: dict[str, Signature] = {}  # as of the last scan
+        self.habits: dict[str, Habit] = {}
+        self.was_open: Collection[str] = ()  # for writing, in the scan before the last
+        self._is_open: Collection[str] = ()
+        self._closed_patterns: dict[str, None] = {}  # of the files that have left without a writer
+
+    def scanned(self, now: float) -> Difference:
+        """Take the scan that `Settling` has just processed."""
+        seen = self._settling.seen
+        before, self.states = self.states, {name: file.signature for name, file in seen.items()}
+        self.was_open, self._is_open = self._is_open, self._marks.being_written
+        changed = [name for name, state in self.states.items() if not _is_same(before.get(name), state)]
+        for name in changed:
+            habit = self.habits.setdefault(name, Habit(self.states[name], now))
+            if name in before:
+                was_closed = name not in self.was_open
+                habit.changed(before[name], self.states[name], now, self._settle, was_closed=was_closed)
+        return Difference(
+            changed=changed,
+            preexisting=[name for name in changed if name not in before and seen[name].preexisting],
+            gone={name: self.habits.pop(name) for name in before if name not in seen},
+        )
+
+    def recognise_logs(self, names: Iterable[str], now: float) -> None:
+        """Decide anew which of these files are logs."""
+        share = self._settling.share
+        for name in filterfalse(self._is_not_written, names):
+            seen = self._settling.seen[name]
+            habit = self.habits[name]
+            if name not in self._marks.may_be_logs:
+                habit.is_log &= seen.done == seen.signature  # An empty file may have got a header since.
+            elif not habit.is_log:
+                # The writer of a checkpoint may pause with the file open, but has closed the earlier ones.
+                is_open = name in self._marks.being_written and pattern_of(name) not in self._closed_patterns
+                habit.is_log = habit.looks_like_a_log(seen.signature, now, share, is_open=is_open)
+
+    def left_closed(self, name: str) -> None:
+        """Note that a file was published without a writer, so the program closes such files."""
+        put_newest(self._closed_patterns, pattern_of(name), None, MAX_PATTERNS)
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    @property
+    def logs(self) -> set[str]:
+        return {name for name, habit in self.habits.items() if habit.is_log}
+
+    def goes_alone(self, name: str) -> bool:
+        """Return whether a file is no part of any save, like a log. `Settling` then decides about it."""
+        is_database = name in self._marks.databases or self._settling.seen[name].evidence is Evidence.SNAPSHOT
+        return self._is_not_written(name) or self.habits[name].is_log or is_database
+
+    def _is_not_written(self, name: str) -> bool:
+        """Return whether a change is a delivery, or a deletion: verl prunes `actor/` in each save."""
+        return name in self._marks.deliveries or self._settling.unfinished.get(name) == PARTLY_DELETED
+
+    def shape(self, names: Iterable[str]) -> Shape:
+        """Count files by pattern, including those inside a folder that is one artifact."""
+        return shape_of(path for name in names for path in self._marks.paths_of(name))
+
+    def has_settled(self, name: str, now: float) -> bool:
+        """Return whether a file has been unchanged for the settle time."""
+        return now >= self._settling.seen[name].since + self._settle
+
+    def is_closed(self, name: str) -> bool:
+        """Return whether the writer is known to have finished with a file."""
+        seen = self._settling.seen[name]
+        if self._marks.is_marked(name, seen.signature):
+            return True
+        return self._settling.share.finishes_early and name in self._marks.without_writer
+
+    def has_paused_writer(self, name: str) -> bool:
+        """A writer alone shows nothing: a mapped or growing file stays open between its saves."""
+        seen = self._settling.seen[name]
+        is_shorter = seen.done is not None and seen.signature.size < seen.done.size
+        return name in self._marks.being_written and (is_shorter or pattern_of(name) in self._closed_patterns)
+
+
+def _is_same(old: Signature | None, new: Signature) -> bool:
+    """A further hard link, or another mode, changes only the ctime."""
+    return old is not None and old.same_file(new)

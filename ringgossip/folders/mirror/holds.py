@@ -1,0 +1,85 @@
+"""Keep the rest of an interrupted save on its machine: rule 3 of `docs/mirrors.md`.
+
+A file that fails its check is *cut*. It holds back the files of its save that are usually saved with it.
+"""
+
+from collections.abc import Mapping
+from itertools import filterfalse
+
+from ringgossip._base.bounded import put_newest
+from ringgossip.content.order import pattern_of
+from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.learning import Learner
+from ringgossip.folders.mirror.save import Save
+from ringgossip.folders.mirror.unsent import Unsent
+from ringgossip.folders.mirror.usual import MAX_PATTERNS, Shape, last_part, total
+from ringgossip.folders.sharing.settling import Settling
+
+
+class Holds:
+    """Finds the files of one mirror that were saved with a cut one."""
+
+    def __init__(self, settling: Settling, changes: Changes, unsent: Unsent, learner: Learner) -> None:
+        self._settling = settling
+        self._changes = changes
+        self._unsent = unsent
+        self._learner = learner
+        self._usual = learner.usual
+        self._first_cuts: dict[str, Save] = {}  # by pattern, for those that no save has taught
+
+    def update(self, now: float) -> None:
+        """Note the cut files of the last scan, and hold their partners."""
+        held: dict[str, str] = {}
+        for cut in filter(self._unsent.is_cut, self._unsent.saves):
+            save = self._unsent.saves[cut]
+            if cut in save.files:
+                self._note_cut(cut, save)
+                held |= dict.fromkeys(filterfalse(self._unsent.is_cut, self._partners_of_cut(cut, save)), cut)
+        self._unsent.hold(held, now)
+
+    def reasons(self, now: float) -> dict[str, str]:
+        """Return name -> reason, for `status`."""
+        return {
+            name: f"it was saved with {cut}, which is cut; to send it anyway, publish it"
+            for name, cut in self._unsent.held.items()
+            if self._changes.has_settled(cut, now)  # Until then its writer may go on.
+        }
+
+    def _note_cut(self, cut: str, save: Save) -> None:
+        save.cut.add(cut)
+        self._learner.catch_up()
+        if not self._usual.beside(save.files[cut]):
+            first = self._first_cuts.get(pattern_of(cut), save)
+            put_newest(self._first_cuts, pattern_of(cut), first, MAX_PATTERNS)
+
+    def _partners_of_cut(self, cut: str, save: Save) -> list[str]:
+        """Without an example, a cut file holds all of its save. Only once: it may be cut in every save."""
+        if usual := self._usual.beside(save.files[cut]):
+            rest = {name: shape for name, shape in save.files.items() if not self._unsent.is_cut(name)}
+            if usual <= total(rest.values()):
+                return self._left_over_before(cut, rest, usual)
+            return self._unsent_beside(cut, usual)
+        is_first = self._first_cuts[pattern_of(cut)] is save
+        partners = self._unsent_beside(cut, save.shape) if is_first else []
+        # Of a series of folders that are one artifact each, every one is a save of its own.
+        return [name for name in partners if not (name.endswith("/") and pattern_of(name) == pattern_of(cut))]
+
+    def _unsent_beside(self, cut: str, patterns: Shape) -> list[str]:
+        """Include an earlier save that has yet to leave, and has lost this file to the later one."""
+        return [
+            name
+            for name, save in self._unsent.saves.items()
+            if cut in save.files and not patterns.keys().isdisjoint(save.files.get(name, ()))
+        ]
+
+    def _left_over_before(self, cut: str, rest: Mapping[str, Shape], usual: Shape) -> list[str]:
+        """Return the files of a killed save that no quiet moment separates from a whole one.
+
+        A program that saves often is killed in step 3 just after step 2, or is restarted at once and saves
+        step 4. Those steps must leave. What remains of step 3 was written last before the cut file.
+        """
+        modified = self._settling.modified
+        before = [name for name in rest if name in self._changes.states and modified(name) <= modified(cut)]
+        left_over = last_part({name: rest[name] for name in sorted(before, key=modified)}, usual)
+        others = total(shape for name, shape in rest.items() if name not in left_over)
+        return [name for name in left_over if name in self._unsent.saves] if usual <= others else []

@@ -1,0 +1,85 @@
+"""Choose the examples from which a mirror learns what is usual (`usual.py`).
+
+They are the saves that it has observed. After a restart or a failover it has observed none, so it
+reconstructs them from the catalog.
+"""
+
+from collections.abc import Callable, Iterable
+
+from ringgossip.content.record import Record
+from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, by_quiet_moments
+from ringgossip.folders.mirror.unsent import Unsent
+from ringgossip.folders.mirror.usual import Usual
+from ringgossip.folders.sharing.settling import Settling
+
+
+class Learner:
+    """Teaches `usual`. `listed` returns the mirrored records of the kind, and `node` is our name."""
+
+    def __init__(
+        self,
+        settling: Settling,
+        changes: Changes,
+        unsent: Unsent,
+        listed: Callable[[], Iterable[Record]],
+        node: str,
+    ) -> None:
+        self._settling = settling
+        self._settle = settling.share.settle_seconds
+        self._changes = changes
+        self._unsent = unsent
+        self._listed = listed
+        self._node = node
+        self._has_read_catalog = False
+        self.usual = Usual()
+
+    def learn(self, save: Save) -> None:
+        """One large save may take minutes too. Unlike many small ones, it spends that time writing."""
+        is_many_saves = save.is_endless and save.paused >= LONGEST_WAIT / 2
+        if save.files and not (save.cut or is_many_saves):
+            self.usual.learn(save.shape)
+
+    def expect_records(self) -> None:
+        """Note that the catalog may get examples that we have not read."""
+        self._has_read_catalog = False
+
+    def catch_up(self) -> None:
+        """Read the catalog, if it may have new examples."""
+        if not self._has_read_catalog:
+            self.read_catalog()
+
+    def read_catalog(self) -> None:
+        """Learn the unknown patterns from what is published: by an earlier run, or by another trainer."""
+        # The files from before the start teach too, but only once they are published.
+        from_before = (name for name in self._unsent.saves if self._settling.seen[name].preexisting)
+        self._has_read_catalog = not any(map(self._unsent.is_due, from_before))
+        by_author: dict[str, dict[str, int]] = {}
+        records = list(self._listed())
+        finished = _finishing_times(records)
+        for record in records:
+            if record.life.partners:
+                self._changes.left_closed(record.name)
+            habit = self._changes.habits.get(record.name)
+            is_whole_folder = record.name.endswith("/") and record.name not in self._changes.states
+            if not (is_whole_folder or (habit and (habit.is_log or habit.is_restless))):
+                by_author.setdefault(record.origin, {})[record.name] = finished[record]
+        # Our own come first. A new machine of a job learns what the shares of the others have in common.
+        for authors in ([by_author.pop(self._node, {})], list(by_author.values())):
+            saves = (names for times in authors for names in by_quiet_moments(times, self._settle))
+            shapes = [self._changes.shape(names) for names in saves]
+            # The many saves of rank 0 must not make a smaller share an exception.
+            if len(authors) > 1:
+                shapes = list({frozenset(shape.items()): shape for shape in shapes}.values())
+            for shape in [shape for shape in shapes if not any(map(self.usual.examples, shape))]:
+                self.usual.learn(shape)
+
+
+def _finishing_times(records: list[Record]) -> dict[Record, int]:
+    """Return for each file the time of the last one that left with it. Large files finish minutes apart."""
+    batches: dict[tuple[str, int] | Record, list[Record]] = {}
+    for record in records:
+        batch = (record.origin, record.life.published_at) if record.life.partners else record
+        batches.setdefault(batch, []).append(record)
+    last = ((max(file.life.modified_ns for file in files), files) for files in batches.values())
+    return {file: time for time, files in last for file in files}

@@ -1,0 +1,76 @@
+"""Reconstruct the saves that a program has made while the peer was down, from the times of their files."""
+
+import math
+from collections.abc import Mapping
+
+from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.learning import Learner
+from ringgossip.folders.mirror.save import (
+    LONGEST_WAIT,
+    Save,
+    by_quiet_moments,
+)
+from ringgossip.folders.mirror.unsent import Unsent
+from ringgossip.folders.mirror.usual import Shape, total
+from ringgossip.folders.sharing.settling import Settling
+
+
+class EarlierSaves:
+    """The saves of one mirror from before the start."""
+
+    def __init__(self, settling: Settling, changes: Changes, unsent: Unsent, learner: Learner) -> None:
+        self._settling = settling
+        self._settle = settling.share.settle_seconds
+        self._changes = changes
+        self._unsent = unsent
+        self._learner = learner
+        self._usual = learner.usual
+
+    def reconstruct(self, names: list[str]) -> None:
+        """Only their times show which of the files that were found at the start were saved together."""
+        seen = self._settling.seen
+        if all(seen[name].done is not None for name in names):
+            return
+        self._learner.read_catalog()
+        self._learner.expect_records()  # It may be incomplete so soon.
+        for together in self._saves_among(names):
+            files = {name: self._changes.shape([name]) for name in together if seen[name].done is None}
+            sent = {name: Shape() for name in together if name not in files}  # by the last run of the peer
+            self._unsent.saves |= dict.fromkeys(files, Save(files=files, sent=sent, is_preexisting=True))
+
+    def _saves_among(self, names: list[str]) -> list[list[str]]:
+        """Group files by their times. A long gap splits no save that still lacks its usual files."""
+        saves: list[list[str]] = []
+        for later in by_quiet_moments({name: self._settling.modified(name) for name in names}, self._settle):
+            shape = self._changes.shape(saves[-1] if saves else ())
+            lacking = (self._usual.beside(shape) - shape).keys()
+            patterns = self._changes.shape(later).keys()
+            if patterns & lacking and patterns & shape.keys() <= lacking:
+                saves[-1] += later
+            else:
+                saves.append(later)
+        return saves
+
+    def take_over_recent(self, written: Mapping[str, Shape]) -> None:
+        """Let the files from just before the start leave with the current save, which they may be part of.
+
+        The peer may have started in the middle of a save, and times do not show how long a file was written.
+        They are part of it unless the program has begun to write such files again.
+        """
+        modified = self._settling.modified
+        since = max(map(modified, written), default=math.inf) - LONGEST_WAIT * 1e9
+        begun = total(shape for name, shape in written.items() if name not in self._changes.was_open)
+        recent = (
+            save
+            for name, save in self._unsent.saves.items()
+            if save.is_preexisting and modified(name) > since
+        )
+        for save in list(dict.fromkeys(recent))[::-1]:
+            save.is_preexisting = False
+            unsent = {
+                name: shape for name, shape in save.files.items() if self._unsent.saves.get(name) is save
+            }
+            if begun.keys().isdisjoint(save.shape):
+                self._unsent.current.files = unsent | self._unsent.current.files
+                self._unsent.saves |= dict.fromkeys(unsent, self._unsent.current)
+                begun += save.shape

@@ -1,0 +1,226 @@
+"""Decide when a save leaves: rule 2 of `docs/mirrors.md`.
+
+| when | if |
+|---|---|
+| at once | it has all that is usual (`usual.py`), and every file is closed |
+| after the settle time | it has a new pattern, or we cannot see whether its files are closed |
+| after the settle time for each save that had more, at most a minute | it lacks a usual file |
+| after a minute, and then each settle time | the folder is never quiet; then only its finished files leave |
+
+A program may go on after its save has left, with a copy of its best model, say. Such files continue the save.
+If they are complete on their own, the program saves faster than the settle time, and they are the next save.
+"""
+
+import math
+from collections.abc import Collection, Iterable
+from itertools import chain, filterfalse
+from typing import Final
+
+from ringgossip._base.text import names_text
+from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.save import (
+    LONGEST_WAIT,
+    MAX_TOGETHER,
+    Batch,
+    Save,
+    within_limit,
+)
+from ringgossip.folders.mirror.unsent import Unsent
+from ringgossip.folders.mirror.usual import Shape, Usual, total
+from ringgossip.folders.sharing.early import QUIET_SECONDS
+from ringgossip.folders.sharing.reading import Reading
+from ringgossip.folders.sharing.settling import Settling
+
+_MAX_LOG_BYTES: Final = 64 << 20  # A log is copied for each save. A larger one waits until it settles.
+_MAX_SENT: Final = 10_000  # files that are remembered of a save that never ends
+
+
+class Schedule:
+    """Chooses the batches that one mirror publishes."""
+
+    def __init__(self, settling: Settling, changes: Changes, unsent: Unsent, usual: Usual) -> None:
+        self._settling = settling
+        self._settle = settling.share.settle_seconds
+        self._changes = changes
+        self._unsent = unsent
+        self._usual = usual
+        self._restless_sent_at = -math.inf
+        self.last_sent = Save()
+        self.waiting: dict[str, str] = {}  # name -> reason, for `status`
+
+    def take(self, ready: list[str], now: float) -> list[Batch]:
+        """Return what leaves now, and note that it has. `Settling` calls the `ready` files finished."""
+        settling = self._settling
+        self.waiting = {}
+        restless = [
+            name
+            for name in self._unsent.saves
+            if self._changes.habits[name].is_restless and self._unsent.is_due(name)
+        ]
+        alone = [name for name in ready if name not in self._unsent.saves]
+        before_start = list(self._from_before_start(ready, now))
+        leaving = list(self._take_current(now))
+        batches = [*before_start, *leaving, *self._take_restless(restless, now)]
+        alone += self._take_logs(alone, now) if leaving else ()
+        for batch in batches:
+            for name in batch.names:
+                settling.seen[name].take_as_finished()
+                self._changes.habits[name].rewrites = 0
+        parts = (part for batch in batches for part in within_limit(batch, now))
+        return [*parts, *(Batch([name]) for name in alone)]
+
+    def _may_try(self, names: Iterable[str], now: float) -> bool:
+        return all(self._settling.may_try(name, now) for name in names)
+
+    def _from_before_start(self, ready: list[str], now: float) -> Iterable[Batch]:
+        """Yield the saves from before the start, and the files whose publication is tried again."""
+        saves: dict[Save, list[str]] = {}
+        for name in ready:
+            save = self._unsent.saves.get(name)
+            if save is None or name in self._unsent.held or self._changes.habits[name].is_restless:
+                continue
+            if save.is_preexisting or self._unsent.was_refused(name):
+                saves.setdefault(save if save.is_preexisting else Save(), []).append(name)
+        paused = filter(self._changes.has_paused_writer, chain.from_iterable(saves.values()))
+        finished = set(ready) - {
+            name for name in paused if now < self._settling.seen[name].since + LONGEST_WAIT
+        }
+        for save, names in saves.items():
+            coming = (
+                name
+                for name in save.files
+                if self._unsent.saves.get(name) is save and self._unsent.is_due(name)
+            )
+            if all(name in finished or self._unsent.was_refused(name) for name in coming):
+                earlier = list(filter(self._unsent.has_left, save.sent))
+                yield Batch(names, earlier if len(names) + len(earlier) <= MAX_TOGETHER else ())
+
+    def _take_current(self, now: float) -> Iterable[Batch]:
+        """Yield the current save if it is due. It takes along what earlier ones have left unsent."""
+        settling = self._settling
+        due = [
+            name
+            for name, save in self._unsent.saves.items()
+            if not (save.is_preexisting or self._changes.habits[name].is_restless)
+            and self._unsent.is_due(name)
+            if not self._unsent.was_refused(name)
+        ]
+        if not due or all(settling.seen[name].busy for name in due):
+            return
+        is_complete = self._is_complete(due, now)
+        if is_complete and (files := self._saved_again(due)):
+            self._begin_next_save(files)
+        why = "" if is_complete else self._why_waiting(due, now)
+        if why and self._is_overdue(due, now):
+            due = self._finished_among(due, now)
+        elif why:
+            self.waiting = dict.fromkeys(due, why)
+            return
+        if not due or not self._may_try(due, now):
+            return
+        save = self._unsent.current
+        # In a folder that is never quiet, a new reader would otherwise wait for all that was ever written.
+        earlier = [] if why else [name for name in save.sent.keys() - due if self._unsent.has_left(name)]
+        save.sent |= {name: save.files[name] for name in due if name in save.files}
+        save.sent_at = now
+        save.is_endless |= bool(why)
+        save.lacking = self._usual.beside(save.shape) - save.shape
+        self.last_sent = save
+        for name in filterfalse(settling.scanner.being_written.__contains__, due):
+            self._changes.left_closed(name)
+        if why and len(save.sent) > _MAX_SENT:
+            save.files = {name: shape for name, shape in save.files.items() if name not in save.sent}
+            save.sent = {}
+        yield Batch(settling.in_order(due, self._changes.states), sorted(earlier))
+
+    def _take_logs(self, ready: Collection[str], now: float) -> list[str]:
+        """A log that never pauses would otherwise stay here. In a mirror of `files` it travels anyway."""
+        settling = self._settling
+        logs = self._changes.logs.difference(ready) if settling.share.mirrors_models else ()
+        due = [name for name in sorted(logs) if settling.may_try(name, now)]
+        small = [name for name in due if settling.seen[name].signature.size <= _MAX_LOG_BYTES]
+        for name in small:
+            settling.seen[name].reading = Reading(as_far_as_written=True)
+        return small
+
+    def _why_waiting(self, due: list[str], now: float) -> str:
+        """Return why a save that is not known to be complete cannot leave yet; empty if it can."""
+        quiet = now - self._unsent.current.changed_at
+        if quiet < self._settle:
+            return "it is being written"
+        if quiet >= LONGEST_WAIT:
+            return ""
+        if paused := [name for name in due if self._changes.has_paused_writer(name)]:
+            return f"{names_text(paused)} is still open for writing"
+        shape = self._unsent.current.shape
+        is_flushed = self._settling.flushed_at >= self._unsent.current.began_at
+        if is_flushed or quiet >= self._settle * self._usual.doubt(shape):
+            return ""
+        return f"it lacks the usual {names_text(sorted(self._usual.beside(shape) - shape))}"
+
+    def _is_complete(self, due: list[str], now: float) -> bool:
+        """Return whether the due files are closed, and complete the current save or one of their own."""
+        save = self._unsent.current
+        if now - save.changed_at < QUIET_SECONDS or not all(map(self._changes.is_closed, due)):
+            return False
+        return not self._usual.doubt(total((self._saved_again(due) or save.files).values()))
+
+    def _saved_again(self, due: list[str]) -> dict[str, Shape]:
+        """Return the files written since the current save left, if they repeat one of its patterns."""
+        save = self._unsent.current
+        changed = (name for name in due if self._settling.seen[name].since > save.sent_at)
+        fresh = {name: save.files[name] for name in changed if name in save.files}
+        return {} if total(fresh.values()).keys().isdisjoint(total(save.sent.values())) else fresh
+
+    def _begin_next_save(self, files: dict[str, Shape]) -> None:
+        """The program saves faster than the settle time, so what has left was a save of its own."""
+        save = self._unsent.current
+        self._usual.learn(total(save.sent.values()))
+        self._unsent.begin(Save(save.sent_at, save.changed_at, files=files))
+
+    def _is_overdue(self, due: list[str], now: float) -> bool:
+        oldest = min(self._settling.seen[name].changed_at for name in due)
+        is_draining = self._settling.flushed_at >= oldest and now >= self._settling.flushed_at + self._settle
+        is_never_quiet = now - self._unsent.current.changed_at < self._settle
+        # On a busy machine, each scan may come so late that it seems to begin a new save.
+        # But the time for which a cut file has held another one says nothing about the next save.
+        began_at = min(self._unsent.current.began_at, max(oldest, self._unsent.released_at))
+        is_late = now >= max(began_at + LONGEST_WAIT, self.last_sent.sent_at + self._settle)
+        return is_never_quiet and (is_draining or is_late)
+
+    def _finished_among(self, due: list[str], now: float) -> list[str]:
+        """Return the files that are closed or have settled, except beside a usual partner that is neither."""
+        seen = self._settling.seen
+
+        def is_finished(name: str) -> bool:
+            quiet = now - seen[name].since
+            return quiet >= self._settle or (quiet >= QUIET_SECONDS and self._changes.is_closed(name))
+
+        finished = list(filter(is_finished, due))
+        awaited = self._usual.beside(self._changes.shape(set(due).difference(finished)))
+        awaited |= self._beside_unbegun(due, now)
+        return [name for name in finished if awaited.keys().isdisjoint(self._changes.shape([name]))]
+
+    def _beside_unbegun(self, due: list[str], now: float) -> Shape:
+        """Return the usual files of a save that is between two of them. A large one takes over a minute.
+
+        A program that has changed its layout repeats its files, or adds none for a minute.
+        """
+        unsent = self._changes.shape(due)
+        usual = self._usual.beside(self._usual.beside(unsent) - unsent)
+        written = [name for name in due if not usual.keys().isdisjoint(self._changes.shape([name]))]
+        begun_at = max((self._settling.seen[name].changed_at for name in written), default=-math.inf)
+        return usual if now < begun_at + LONGEST_WAIT and self._changes.shape(written) <= usual else Shape()
+
+    def _take_restless(self, names: list[str], now: float) -> Iterable[Batch]:
+        """They leave together, in a moment in which none is being written, and once in a settle time."""
+        # A folder that is one artifact would be copied whole each time, for the sake of a log in it.
+        names = [name for name in names if not name.endswith("/") or self._changes.has_settled(name, now)]
+        quiet = now - max((self._settling.seen[name].since for name in names), default=now)
+        is_closed = quiet >= QUIET_SECONDS and all(map(self._changes.is_closed, names))
+        is_due = (
+            now >= self._restless_sent_at + self._settle or self._settling.flushed_at > self._restless_sent_at
+        )
+        if names and is_due and (is_closed or quiet >= self._settle) and self._may_try(names, now):
+            self._restless_sent_at = now
+            yield Batch(self._settling.in_order(names, self._changes.states))

@@ -1,0 +1,52 @@
+"""The changed files of a mirror that have yet to leave, each with its save."""
+
+import math
+
+from ringgossip.folders.mirror.save import (
+    Save,
+)
+from ringgossip.folders.sharing.settling import Settling
+
+
+class Unsent:
+    """The state on which the rules for saves work."""
+
+    def __init__(self, settling: Settling) -> None:
+        self._settling = settling
+        self.current = Save()
+        self.saves: dict[str, Save] = {}  # by the name of each changed file
+        self.held: dict[str, str] = {}  # name -> the cut file that keeps it on this machine
+        self.released_at = -math.inf  # when a file last ceased to be held
+
+    def begin(self, save: Save) -> None:
+        """Make a save the current one, and that of its files."""
+        self.current = save
+        self.saves |= dict.fromkeys(save.files, save)
+
+    def hold(self, held: dict[str, str], now: float) -> None:
+        """Replace the held files."""
+        if self.held.keys() - held.keys():
+            self.released_at = now
+        self.held = held
+
+    def is_due(self, name: str) -> bool:
+        """Return whether a file is still to be published as it is, and nothing keeps it on this machine."""
+        seen = self._settling.seen[name]
+        is_kept = name in self.held or name in self._settling.unfinished
+        return seen.done != seen.signature and not is_kept
+
+    def has_left(self, name: str) -> bool:
+        """Return whether a file is published as it is."""
+        seen = self._settling.seen.get(name)
+        return seen is not None and seen.done == seen.signature and name not in self._settling.refused
+
+    def was_refused(self, name: str) -> bool:
+        """A file that waits for a name, a right or a token is retried on its own, and holds nothing up."""
+        seen = self._settling.seen[name]
+        return name in self._settling.refused and seen.tried == seen.signature
+
+    def is_cut(self, name: str) -> bool:
+        """Return whether a file has failed its check as it is, or a folder is unfinished."""
+        seen = self._settling.seen.get(name)
+        is_refused = seen is not None and seen.is_cut and seen.done == seen.signature
+        return is_refused or name in self._settling.unfinished
