@@ -43,6 +43,7 @@ class SharedNames:
     def __init__(self, share: ShareFolder, engine: Engine, publisher: Publisher) -> None:
         self.records = ShareRecords(share, engine.core)
         self.mirror = self.records.mirror
+        self.absences = self.mirror.absences
         self.renamed_games = RenamedGames(
             share=share, engine=engine, records=self.records, withdraw=self._withdraw
         )
@@ -83,7 +84,7 @@ class SharedNames:
         if share.mirrors_models and has_folder(self._engine.config.deliver, share.kind, folder):
             self.records.undated = await index.call(partial(undated, folder, found.keys() - sources.keys()))
         self.records.first_scan(settling, found, sources, done, now)
-        self.mirror.restore(_selected(share, (name for name in sources if name not in done)))
+        self.absences.restore(_selected(share, (name for name in sources if name not in done)))
         return done
 
     async def _end_lone_metadata(self, found: Mapping[str, Signature]) -> None:
@@ -147,11 +148,11 @@ class SharedNames:
     async def _survey(self, settling: Settling, workers: Workers) -> None:
         """Find the names that were left behind. Their records may arrive at any time."""
         began = trio.current_time()
-        self.mirror.reclaim(settling)
-        records = self.mirror.unaccounted(settling, began)
+        self.absences.reclaim(settling)
+        records = self.absences.unaccounted(settling, began)
         with suppress(StoreError):
             left = await workers.call(partial(self._in_no_folder, settling.share, records)) if records else []
-            self.mirror.left_behind(left)
+            self.absences.left_behind(left)
         self._survey_at = began + max(_SURVEY_SECONDS, (trio.current_time() - began) / _MAX_SURVEY_DUTY)
 
     def _in_no_folder(self, share: ShareFolder, records: list[Record]) -> list[Record]:
@@ -170,8 +171,10 @@ class SharedNames:
     async def expire_deleted(self) -> list[str]:
         """End the deleted names without waiting for successors, and return them."""
         engine = self._engine
-        records = set(self.mirror.expirable(trio.current_time()))
-        while left := [record for record in self.mirror.expirable(trio.current_time()) if record in records]:
+        records = set(self.absences.expirable(trio.current_time()))
+        while left := [
+            record for record in self.absences.expirable(trio.current_time()) if record in records
+        ]:
             with engine.together():
                 for record in left:  # Without a series, holders do not keep the last one.
                     engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))

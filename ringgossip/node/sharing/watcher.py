@@ -168,7 +168,7 @@ class SharedFolder:
                     await self._first_scan(found, now)
                 if self._names is not None and KINDS[self.share.kind].has_games:
                     await self._names.renamed_games.scanned(found, settling, self._workers, nursery)
-                absent = [] if self._names is None else self._names.mirror.absent(settling, found)
+                absent = [] if self._names is None else self._names.absences.absent(settling, found)
                 settling.unfinished = self._unfinished(found) | self._split_misjudged()
                 backlog.add(self._batches(settling.finished(found, now, is_extra=is_extra), now))
                 settling.scanned_at = started

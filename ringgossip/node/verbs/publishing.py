@@ -27,7 +27,7 @@ from ringgossip.protocol.core import Published
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.results import Artifact, Receipt
 from ringgossip.storage.files.disk import only
-from ringgossip.storage.published.publishing import Progress
+from ringgossip.storage.published.prepared import Progress
 
 _COPIES_POLL = 0.5  # Seconds between recounts of the copies, to catch changes that emit no event.
 
@@ -204,7 +204,7 @@ class PublishingVerbs:
             await self._shares.scan(Path(path))  # The user may have deleted the files a moment ago.
             if dry_run:
                 now = trio.current_time()
-                keys = {record.key.text for names in mirrors for record in names.mirror.expirable(now)}
+                keys = {record.key.text for names in mirrors for record in names.absences.expirable(now)}
                 return {"expired": [], "would_expire": sorted(keys)}
             return {"expired": sorted([key for names in mirrors for key in await names.expire_deleted()])}
         raise TimedOut(f"not all deleted names of {path} have expired yet: see `ringgossip status`")

@@ -28,7 +28,7 @@ from ringgossip.protocol.core import Tell
 from ringgossip.protocol.requests.answers import Short, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.results import DrainResult, SyncResult
-from ringgossip.storage.published.publishing import Progress
+from ringgossip.storage.published.prepared import Progress
 
 _PROGRESS_SECONDS = 0.25
 _ROTATION_POLL = 0.05

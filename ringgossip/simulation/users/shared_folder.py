@@ -65,7 +65,7 @@ class SharedFolder:
                 and records.is_published(name, source, source.signature.mtime, core.query.holds)
             ]
             records.first_scan(settling, found, sources, done, clock())
-            records.mirror.restore(name for name in sources if self._selects(settling.share, name))
+            records.mirror.absences.restore(name for name in sources if self._selects(settling.share, name))
 
     def _selects(self, share: ShareFolder, name: str) -> bool:
         """Return whether this entry is the first that matches. Stories have no `exclude:`."""
@@ -83,7 +83,7 @@ class SharedFolder:
         for settling in sorted(self._entries, key=lambda one: bool(one.share.after)):  # targets first
             share, records, settling.scanned_at = settling.share, self._entries[settling], now
             found, mirrored = self._found(share), self._mirrors.get(settling)
-            missing = records.mirror.absent(settling, found)
+            missing = records.mirror.absences.absent(settling, found)
             result += self._singly(settling, found, now) if mirrored is None else mirrored.scanned(found, now)
             for name in found:
                 content = Target.of(share.kind, name, self._files.all[share.kind, name].manifest.root.hex())

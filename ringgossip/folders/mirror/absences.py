@@ -1,0 +1,199 @@
+"""Track the listed names that a mirrored folder lacks.
+
+A name is *deleted* if a mirror has seen it in this folder. Any other was *left behind*, by an earlier folder
+or a lost trainer, so its absence says nothing. Pinned and offloaded names are neither: they always stay.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import filterfalse
+from typing import Final
+
+from ringgossip._base.signature import Signature
+from ringgossip.config import ShareFolder
+from ringgossip.content.order import is_mirrored, pattern_of
+from ringgossip.content.record import Record, publication_of
+from ringgossip.folders.mirror.replacing import Verdict
+from ringgossip.folders.mirror.save import Save
+from ringgossip.folders.sharing.settling import Settling
+from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.peer import PeerCore
+
+GRACE: Final = 5.0  # seconds in which `rm -r` reaches the successors too, or the file is written again
+
+
+@dataclass(slots=True)
+class Deletion:
+    """A listed name that has vanished from the folder."""
+
+    at: float
+    record: Record
+    used_at: float  # when our copy was last found not to be idle
+    was_held: bool  # We still had it, so we have been running since its deletion, and know who else has it.
+    save: Save | None  # the one that it is part of, which may have no files; None while the peer was down
+    replaced_by: list[Record] = field(default_factory=list)  # by bytes
+    is_of_several_saves: bool = False  # It took a checkpoint together with its successor, as `rm -r` does.
+
+    def is_of(self, listed: Record) -> bool:
+        """Return False if the name has come from elsewhere since, or has ended and was rolled back."""
+        is_brought_back = is_rollback(listed) and publication_of(listed) != publication_of(self.record)
+        return listed.root == self.record.root and not is_brought_back
+
+    @property
+    def moment(self) -> float:
+        """Separates the deletions of a folder that is never quiet, and so has only one save."""
+        is_endless = self.save is not None and self.save.is_endless
+        return self.at if is_endless else 0.0
+
+
+class Absences:
+    """The missing names of one `share:` entry. `listed` returns our record of a name, unless it has ended."""
+
+    def __init__(self, share: ShareFolder, *, core: PeerCore, listed: Callable[[str], Record | None]) -> None:
+        self.listed = listed
+        self._share = share
+        self._core = core
+        self._query = core.query
+        self._is_on = not share.as_ and (share.mirror or share.kind == "models")
+        self.known: dict[str, None] = {}  # names that were in the folder, and are not known to be deleted
+        self.deleted: dict[str, Deletion] = {}
+        self.unseen: set[str] = set()  # those of both that were in it only before it was mirrored
+        self._from_elsewhere: list[Record] = []  # by an earlier data folder, or from an earlier folder
+        self._of_lost_trainers: list[Record] = []
+        self._not_found_yet: set[str] = set()  # published by an earlier run, and in no scan since
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def restore(self, names: Iterable[str]) -> None:
+        """Note the names that earlier runs published from this folder, and that the entry still selects."""
+        if not self._is_on:
+            return
+        for record in filter(None, map(self.listed, names)):
+            if is_rollback(record):
+                continue  # The user has brought it back, and not into the folder.
+            self.known[record.name] = None
+            self._not_found_yet.add(record.name)
+            if not is_mirrored(record):
+                self.unseen.add(record.name)  # Until 0.4.0, `offload` left no mark in the record.
+
+    def absent(self, settling: Settling, found: Mapping[str, Signature]) -> list[str]:
+        """Return the names that a scan lacks: deleted, or only unreadable. Call this before `Settling`."""
+        if not self._is_on:
+            return []
+        for name, seen in settling.seen.items():
+            if seen.done is not None and name not in settling.refused:
+                self.known[name] = None
+        for name in self.deleted.keys() & found.keys():
+            del self.deleted[name]
+            self.known[name] = None
+        self.unseen = {name for name in self.unseen if name not in found}
+        self._not_found_yet = {name for name in self._not_found_yet if name not in found}
+        self._from_elsewhere = [record for record in self._from_elsewhere if record.name not in found]
+        self._of_lost_trainers = [record for record in self._of_lost_trainers if record.name not in found]
+        return [name for name in self.known if name not in found]
+
+    def note_deletions(self, names: Collection[str], save: Save, now: float) -> None:
+        """Take the `absent` names that do not exist, and the save during which they went."""
+        for name in names:
+            del self.known[name]
+            if (record := self._record_of(name)) is None:
+                continue
+            self.deleted[name] = Deletion(
+                at=now,
+                record=record,
+                used_at=now,
+                was_held=self._query.holds(record),
+                save=None if name in self._not_found_yet else save,
+            )
+
+    def forget_outdated(self) -> None:
+        """Forget the deletions of versions that have ended or been replaced."""
+        self.deleted = {name: self.deleted[name] for name in filter(self._deleted_version, self.deleted)}
+
+    def reclaim(self, settling: Settling) -> None:
+        """Have our files published again whose names another trainer ended, taking us for lost."""
+        for record in filter(self._query.is_cut_off, self._query.records(self._share.kind)):
+            seen = settling.seen.get(record.name)
+            if seen is not None and record.origin == self._core.name and is_mirrored(record):
+                seen.done = None
+
+    def left_behind(self, records: Iterable[Record]) -> None:
+        """Take those `unaccounted` records that this entry selects, and that no shared folder has."""
+        self._from_elsewhere = []
+        self._of_lost_trainers = []
+        for record in records:
+            if record.origin == self._core.name:
+                self._from_elsewhere.append(record)
+            else:
+                self._of_lost_trainers.append(record)
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def unaccounted(self, settling: Settling, now: float) -> list[Record]:
+        """Return the mirrored records, ours and lost trainers', that this mirror does not follow."""
+        names = {*settling.seen, *self.known, *self.deleted}
+        patterns = set(map(pattern_of, names)) if self._share.kind == "models" else set()
+        found = []
+        for record in self._query.listed(self._share.kind):
+            if record.name in names or not is_mirrored(record) or self._is_protected(record):
+                continue
+            is_lost = pattern_of(record.name) in patterns and self._is_abandoned(record, now)
+            if is_lost or record.origin == self._core.name:
+                found.append(record)
+        return found
+
+    def _is_abandoned(self, record: Record, now: float) -> bool:
+        """Return whether we may publish a name, and no living author lists it."""
+        named = self._query.named(record.kind, record.name)
+        authors = (rival.origin for rival in named if not self._query.unlisted(rival))
+        is_in_use = any(self._query.is_living(author, now) for author in authors)
+        return not is_in_use and self._query.may_publish(record.kind, record.name)
+
+    def expirable(self, now: float) -> list[Record]:
+        """Return what the command `expire` ends: what the folder lacks, of ours and of lost trainers."""
+        orphans = [record for record in self.orphans() if self._is_abandoned(record, now)]
+        return self.own_absent() + self.deleted_deliveries(now) + orphans
+
+    def orphans(self) -> list[Record]:
+        """Return what lost trainers have left behind."""
+        current = (record for record in self._of_lost_trainers if self._query.record(record.key) == record)
+        return [
+            record for record in current if not (self._query.unlisted(record) or self._is_protected(record))
+        ]
+
+    def own_absent(self) -> list[Record]:
+        """Return our records that the folder lacks, whether deleted or left behind."""
+        earlier = (record for record in self._from_elsewhere if self.listed(record.name) == record)
+        return self.deleted_records() + [record for record in earlier if not self._is_protected(record)]
+
+    def deleted_records(self) -> list[Record]:
+        """Return our own deleted versions that may end."""
+        return [record for record in self._all_deleted() if record.origin == self._core.name]
+
+    def deleted_deliveries(self, now: float) -> list[Record]:
+        """Return the deleted versions of trainers that are gone."""
+        delivered = (record for record in self._all_deleted() if record.origin != self._core.name)
+        return [record for record in delivered if self._is_abandoned(record, now)]
+
+    def deleted_at(self, verdict: Verdict) -> float:
+        """Return when the last file of a verdict was deleted."""
+        return max(self.deleted[record.name].at for record in verdict.records)
+
+    def _record_of(self, name: str) -> Record | None:
+        """Return our listed version of a name; without one, that of another trainer's mirror."""
+        if (ours := self.listed(name)) is not None or not self._share.mirrors_models:
+            return ours
+        counting = self._query.latest(self._share.kind, name)
+        return counting if counting is not None and is_mirrored(counting) else None
+
+    def _deleted_version(self, name: str) -> Record | None:
+        """Return the record of a deleted name, if it is still the version that was deleted."""
+        record = self._record_of(name)
+        return record if record is not None and self.deleted[name].is_of(record) else None
+
+    def _all_deleted(self) -> list[Record]:
+        return list(filterfalse(self._is_protected, filter(None, map(self._deleted_version, self.deleted))))
+
+    def _is_protected(self, record: Record) -> bool:
+        life = record.life
+        return life.pinned or life.offloaded or life.is_exempt or self._query.is_pinned(record.key)

@@ -1,0 +1,256 @@
+"""Judge the deleted files of a mirror: whether they are replaced, and whether their deletion was a rotation.
+
+This module gathers the facts from the folder and the catalog. `replacing.py` has the rule that they go into,
+and `joint_steps.py` that for the share of a step which several machines save.
+"""
+
+import math
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
+
+from ringgossip.config import ShareFolder
+from ringgossip.content.order import pattern_of
+from ringgossip.content.pointers import Target
+from ringgossip.content.record import Record
+from ringgossip.content.steps import Step
+from ringgossip.folders.mirror.absences import GRACE, Absences
+from ringgossip.folders.mirror.additions import Additions
+from ringgossip.folders.mirror.joint_steps import step_of_deleted, with_other_machines
+from ringgossip.folders.mirror.replacing import File, LaterSaves, Standing, Verdict
+from ringgossip.folders.mirror.save import LONGEST_WAIT, Save
+from ringgossip.folders.sharing.settling import Seen, Settling
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.replicas.copies import Purpose
+
+
+class Judge:
+    """Gives the verdicts on the deletions from one mirrored folder."""
+
+    def __init__(self, share: ShareFolder, core: PeerCore, absences: Absences) -> None:
+        self._share = share
+        self._core = core
+        self._query = core.query
+        self._absences = absences
+        self._additions = Additions()
+        self._current_save: Save | None = None
+
+    def scanned(self, settling: Settling, missing: Collection[str], save: Save | None) -> None:
+        """Note the current save, and which save has added each file, also of those that are `missing` now."""
+        self._current_save = save
+        for deletion in filter(None, map(self._absences.deleted.get, missing)):
+            self._additions.note(deletion.record)
+        for name in settling.seen:
+            if name not in self._additions.times and (record := self._finished(settling, name)) is not None:
+                self._additions.note(record)
+        if len(self._additions.times) > len(settling.seen) + len(self._absences.deleted):
+            self._additions.keep_only({*settling.seen, *self._absences.deleted})
+
+    # --- whether deleted files are replaced -------------------------------------------------------
+
+    def judge(self, settling: Settling, deleted: list[Record], now: float) -> list[Verdict]:
+        """Return a verdict for each group of files that were saved together and deleted together."""
+        verdicts = list(self._verdicts(settling, deleted, now)) if deleted else []
+        self._mark_several_saves(verdicts)
+        return verdicts
+
+    def _verdicts(self, settling: Settling, deleted: list[Record], now: float) -> Iterator[Verdict]:
+        present = filter(None, (self._finished(settling, name) for name in settling.seen))
+        files = {record.name: self._file(record) for record in (*present, *deleted)}
+        later = LaterSaves(files.values(), adds_up=self._share.kind != "models")
+        # A folder that changed while the peer was down may be from a backup, and so older than what it lacks.
+        is_down = any(self._absences.deleted[record.name].save is None for record in deleted)
+        saved = (
+            file
+            for name, file in files.items()
+            if name not in settling.seen or not settling.seen[name].preexisting
+        )
+        since_start = LaterSaves(saved if is_down else (), adds_up=self._share.kind != "models")
+        groups: dict[tuple[str, int, Save | None, float], list[File]] = {}
+        for record in deleted:
+            file, deletion = files[record.name], self._absences.deleted[record.name]
+            groups.setdefault((record.origin, file.added_at, deletion.save, deletion.moment), []).append(file)
+        for (_, _, save, _), gone in groups.items():
+            verdict = (since_start if save is None else later).by_pattern(gone)
+            deletion = self._absences.deleted[gone[0].record.name]
+            if verdict.standing <= Standing.SUCCESSOR_UNSENT or save is None:
+                yield verdict
+                continue
+            # The result is kept: by the time of its upload, that save may have been deleted too.
+            if not deletion.replaced_by and now >= deletion.at + GRACE and save.files.keys() <= files.keys():
+                beside = map(files.__getitem__, _may_replace_by_bytes(settling, save, verdict.records))
+                deletion.replaced_by = later.by_bytes(gone, beside, save.lacking)
+            yield self._by_bytes(verdict, deletion.replaced_by) if deletion.replaced_by else verdict
+
+    def _by_bytes(self, verdict: Verdict, successors: list[Record]) -> Verdict:
+        current = (self._query.record(record.key) or record for record in successors)
+        is_copied = all(record.life.expired or self.is_copied(record) for record in current)
+        standing = Standing.REPLACED if is_copied else Standing.SUCCESSOR_UNSENT
+        return Verdict(verdict.records, standing, successors, is_by_pattern=False)
+
+    def _file(self, record: Record) -> File:
+        self._additions.note(record)
+        return File(
+            record=record,
+            added_at=self._additions.times[record.name],
+            home=self._additions.home_of(record.name),
+            is_deleted=record.name in self._absences.deleted,
+            is_copied=self.is_copied(record),
+        )
+
+    def _mark_several_saves(self, verdicts: list[Verdict]) -> None:
+        """Mark the checkpoints that were deleted together with their successor, and that successor.
+
+        A user runs `rm -r` and starts a new run within a minute. Its rotations must not displace the newest.
+        """
+        for verdict in verdicts:
+            deletion = self._absences.deleted[verdict.records[0].name]
+            for later in filter(None, (self._absences.deleted.get(new.name) for new in verdict.successors)):
+                if later.save is deletion.save:
+                    deletion.is_of_several_saves = later.is_of_several_saves = True
+
+    def before_interrupted_saves(self, settling: Settling, verdicts: list[Verdict]) -> list[Record]:
+        """Return the deleted checkpoints after which there are only thinner, cut or unfinished ones."""
+        last = [verdict.records for verdict in verdicts if verdict.standing is Standing.NO_SUCCESSOR]
+        latest: dict[str, float] = {}  # by pattern
+        for name in settling.seen if last else ():
+            added_at = math.inf if settling.why_withheld(name) else self._additions.times.get(name, 0)
+            latest[pattern_of(name)] = max(added_at, latest.get(pattern_of(name), 0))
+        return [
+            record
+            for records in last
+            if any(latest.get(pattern_of(old.name), 0) > self._additions.times[old.name] for old in records)
+            for record in records
+        ]
+
+    def is_copied(self, record: Record) -> bool:
+        """Return whether another node or the bucket has a version."""
+        return self._query.is_safe(record, Purpose.ROTATION)
+
+    def joint_step(self, settling: Settling, verdict: Verdict) -> Step | None:
+        """Return the step of several machines of which these files were a share, if they were."""
+        return step_of_deleted(verdict, self._query.steps, partial(self._is_our_file, settling))
+
+    def with_other_machines(self, settling: Settling, verdict: Verdict, step: Step, now: float) -> Verdict:
+        """Judge our share of a step again, by the files of all machines of the job."""
+
+        def standing_of(files: Iterable[Record]) -> Standing:
+            unsent = [file for file in files if not self.is_copied(file)]
+            if not all(self._query.is_living(file.origin, now) for file in unsent):
+                return Standing.NO_SUCCESSOR
+            return Standing.SUCCESSOR_UNSENT if unsent else Standing.REPLACED
+
+        def is_in_folder(file: Record) -> bool:
+            return self._finished(settling, file.name) is not None
+
+        was_down = self._absences.deleted[verdict.records[0].name].save is None
+        if was_down and verdict.standing > Standing.SUCCESSOR_UNSENT:
+            return verdict
+        steps = self._query.steps
+        return with_other_machines(verdict, step, steps, is_in_folder=is_in_folder, standing_of=standing_of)
+
+    # --- whether they may end ---------------------------------------------------------------------
+
+    def may_end(self, settling: Settling, verdict: Verdict, now: float) -> bool:
+        """Return whether the names of a verdict can expire now."""
+        # A program that deletes first may yet be killed. Holders then keep what it has deleted for longer.
+        if self._is_saving(settling, verdict, now):
+            return False
+        if verdict.standing is Standing.REPLACED and self._is_rotation(verdict):
+            return True
+        if now < self._absences.deleted_at(verdict) + GRACE:
+            return False
+        if verdict.standing is not Standing.SUCCESSOR_UNSENT:
+            return verdict.standing is Standing.REPLACED
+        # Otherwise a slow node would fall ever further behind.
+        is_received = any(self._query.is_pulled(record.root) for record in verdict.records)
+        return not is_received and any(map(self._has_reached_nobody, verdict.records))
+
+    def _is_saving(self, settling: Settling, verdict: Verdict, now: float) -> bool:
+        """Return whether the save that has deleted these has yet to send the files that it writes instead."""
+        save = self._absences.deleted[verdict.records[0].name].save
+        if save is None or save is not self._current_save or save.is_endless:
+            return False
+        alike = (name for name in _like_deleted(save.files, verdict) if name in settling.seen)
+        unsent = (name for name in alike if self._finished(settling, name) is None)
+        return now < save.changed_at + LONGEST_WAIT and any(unsent)
+
+    def _is_rotation(self, verdict: Verdict) -> bool:
+        """Return whether files were deleted in the middle of a save that has left, and so not by `rm -r`."""
+        save = self._absences.deleted[verdict.records[0].name].save
+        if save is None or not save.sent or self._absences.deleted_at(verdict) > save.sent_at + GRACE:
+            return False
+        return self._absences.deleted.keys().isdisjoint(save.sent) and not save.lacking
+
+    def _has_reached_nobody(self, record: Record) -> bool:
+        holders = set(self._query.confirmed_holders(record)) - {self._core.me}
+        return self._absences.deleted[record.name].was_held and not (holders or self.is_copied(record))
+
+    def may_be_a_mistake(self, settling: Settling, verdict: Verdict) -> bool:
+        """Holders keep nothing of what another node than its author ends, so only a rotation may do that."""
+        record = verdict.records[0]
+        if record.origin == self._core.name:
+            return False
+        return verdict.standing is not Standing.REPLACED or self.is_outside_a_save(settling, verdict)
+
+    def is_outside_a_save(self, settling: Settling, verdict: Verdict) -> bool:
+        """Return whether we saw no whole save delete these. We may have been down, or the save killed."""
+        deletion = self._absences.deleted[verdict.records[0].name]
+        if deletion.save is None or self._was_killed(settling, deletion.save, verdict):
+            return True
+        if deletion.save.files or deletion.save.sent:
+            return False
+        if any(self._absences.deleted[record.name].is_of_several_saves for record in verdict.records):
+            return True
+        found = (
+            settling.seen[new.name].first_found for new in verdict.successors[:1] if new.name in settling.seen
+        )
+        return all(abs(found_at - deletion.at) > LONGEST_WAIT for found_at in found)
+
+    def _was_killed(self, settling: Settling, save: Save, verdict: Verdict) -> bool:
+        """Return whether a save has left a cut file in place of the deleted ones, and sent none like them."""
+        cut = (settling.seen.get(name) for name in _like_deleted(save.cut, verdict))
+        # The next run may have deleted that file. If it has changed since, its writer had only paused.
+        if not any(seen is None or seen.since <= save.changed_at for seen in cut):
+            return False
+        alike = _like_deleted({*save.files, *save.sent}, verdict)
+        return not any(self._query.named(self._share.kind, name) for name in alike)
+
+    # --- what is in the folder --------------------------------------------------------------------
+
+    def _is_our_file(self, settling: Settling, record: Record) -> bool:
+        return record.origin == self._core.name and record.name in settling.seen
+
+    def is_renamed(self, settling: Settling, record: Record) -> bool:
+        """Return whether a deleted name's content is safe under a new name."""
+        moved = self._finished(settling, settling.renames.pending.get(record.name, ""))
+        return moved is not None and moved.root == record.root and self._query.is_safe(moved)
+
+    def _is_unfinished(self, seen: Seen) -> bool:
+        """Return whether a file may be incomplete. Those of `files` are published while they grow."""
+        is_recent = seen.last_found < seen.since + self._share.settle_seconds
+        return seen.done != seen.signature or (is_recent and KINDS[self._share.kind].appends)
+
+    def _finished(self, settling: Settling, name: str) -> Record | None:
+        """Return the listed record, ours or a delivered one, of a file as it is in the folder."""
+        seen = settling.seen.get(name)
+        if seen is None or self._is_unfinished(seen):
+            return None
+        for record in self._query.named(self._share.kind, name):
+            is_this_file = Target.of(record.kind, name, record.root.hex()) == seen.content
+            if is_this_file and not self._query.unlisted(record):
+                return record
+        return None
+
+
+def _may_replace_by_bytes(settling: Settling, save: Save, deleted: list[Record]) -> list[str]:
+    """Only a new name replaces `step-5`: a trainer may delete it to make room while `last` is overwritten."""
+    names = [name for name in save.files if name in settling.seen]
+    if all(pattern_of(record.name) == record.name for record in deleted):
+        return names
+    return [name for name in names if settling.seen[name].first_found >= save.began_at]
+
+
+def _like_deleted(names: Iterable[str], verdict: Verdict) -> list[str]:
+    patterns = {pattern_of(record.name) for record in verdict.records}
+    return [name for name in names if pattern_of(name) in patterns]

@@ -1,0 +1,103 @@
+"""What `status` says about the names that stay listed although a shared folder lacks them."""
+
+import shlex
+from collections.abc import Iterator
+from typing import Final
+
+from ringgossip.config import ShareFolder
+from ringgossip.folders.mirror.absences import Absences
+from ringgossip.folders.mirror.replacing import Standing, Verdict
+from ringgossip.folders.sharing.folders import PARTLY_DELETED
+from ringgossip.folders.sharing.settling import Settling
+from ringgossip.problems import Problem, problem
+
+_PILE: Final = 10  # deleted checkpoints at which a plain share is reported
+_SHOWN: Final = 5
+_REPORT_AFTER: Final = 15.0  # seconds since the deletion
+_REPORT_UNSENT_AFTER: Final = 60.0
+
+NAMED: Final = "a pointer names them"
+NOT_OURS: Final = "their author is gone, and no save deleted them"
+REASONS: Final = {
+    Standing.SUCCESSOR_UNSENT: "their successors still need a copy on another node",
+    Standing.SUCCESSOR_DELETED: "no later save in the folder replaces them",
+    Standing.NO_SUCCESSOR: "no later save in the folder replaces them",
+}
+
+
+class MirrorReport:
+    """The problems of one `share:` entry, as of the last pass of its `Mirror`."""
+
+    def __init__(self, share: ShareFolder, absences: Absences) -> None:
+        self._share = share
+        self._absences = absences
+        self._held: dict[str, list[str]] = {}  # reason -> the names to report
+        self._partly_deleted: list[str] = []  # checkpoint folders
+
+    def begin_pass(self, settling: Settling) -> None:
+        """Forget the reasons of the last pass."""
+        self._held = {}
+        self._partly_deleted = [name for name, why in settling.skipped(0).items() if why == PARTLY_DELETED]
+
+    def hold(self, verdict: Verdict, reason: str, now: float) -> None:
+        """Note why the names of a verdict stay. A short wait is not reported."""
+        is_usual = reason == REASONS[Standing.SUCCESSOR_UNSENT]
+        if now >= self._absences.deleted_at(verdict) + (_REPORT_UNSENT_AFTER if is_usual else _REPORT_AFTER):
+            self._held.setdefault(reason, []).extend(record.name for record in verdict.records)
+
+    def problems(self) -> list[Problem]:
+        """Return what a mirror keeps although its folder lacks it, or what piles up under a plain share."""
+        return [*self._held_back(), *self._not_followed()] if self._share.mirror else [*self._piled_up()]
+
+    def _held_back(self) -> Iterator[Problem]:
+        folder = self._share.folder
+        for why, names in self._held.items():
+            text = f"names deleted from {folder} stay in the cluster, because {why}: {_some(names)}"
+            fetch = f"`ringgossip wait {self._share.kind} {shlex.quote(names[0])}` fetches a copy"
+            yield problem("mirror_holds_back", text, f"{fetch}; if you need none of them, {self._remedy()}")
+        if pruned := sorted(filter(self._absences.listed, self._partly_deleted)):
+            text = (
+                f"other nodes keep all files of the partly deleted checkpoints in {folder}: {_some(pruned)}"
+            )
+            remedy = "delete those folders whole; to mirror each file of later ones, set `folders: false`"
+            yield problem("mirror_holds_back", text, remedy)
+        gone = filter(None, map(self._absences.listed, self._absences.deleted))
+        reused = [record for record in gone if record.life.last_offloaded and not record.life.offloaded]
+        for record in reused[:_SHOWN]:
+            text = f"{record.name} is gone from {folder}, but stays because an earlier version was offloaded"
+            remedy = f"`ringgossip withdraw {shlex.quote(record.key.text)}` ends both versions"
+            yield problem("mirror_holds_back", text, remedy)
+
+    def _not_followed(self) -> Iterator[Problem]:
+        folder = self._share.folder
+        followed = self._absences.deleted.keys() - self._absences.unseen
+        if names := [record.name for record in self._absences.own_absent() if record.name not in followed]:
+            text = f"names that this node has published stay although {folder} lacks them: {_some(names)}"
+            flag = f"--deliver {self._share.kind}={shlex.quote(str(folder))}"
+            remedy = (
+                f"after a restore they may be your newest, and `{flag}` brings whole saves back; otherwise "
+                f"`ringgossip pin` those that you need or have offloaded; for the rest, {self._remedy()}"
+            )
+            yield problem("left_behind", text, remedy)
+        by_author: dict[str, list[str]] = {}
+        for record in self._absences.orphans():
+            by_author.setdefault(record.origin, []).append(record.name)
+        for author, names in list(by_author.items())[:_SHOWN]:
+            text = f"{author} is gone, and its checkpoints stay although {folder} lacks them: {_some(names)}"
+            remedy = f"`ringgossip pin` those that you need; for the rest, {self._remedy()}"
+            yield problem("left_behind", text, remedy)
+
+    def _piled_up(self) -> Iterator[Problem]:
+        count = sum(not (record.series or record.expires_at) for record in self._absences.deleted_records())
+        if count >= _PILE:
+            text = f"other nodes keep {count:,} checkpoints that were deleted from {self._share.folder}"
+            remedy = "to let them expire, use --mirror instead of --share, or add a `retention:` rule"
+            yield problem("deleted_pile_up", text, remedy)
+
+    def _remedy(self) -> str:
+        return f"`ringgossip expire {shlex.quote(str(self._share.folder))}` deletes their last copies"
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - _SHOWN:,} more" if len(names) > _SHOWN else ""
+    return ", ".join(names[:_SHOWN]) + more

@@ -1,0 +1,81 @@
+"""Free the disk space of the models that a program has deleted from a mirror.
+
+Our own copy, usually an open descriptor, takes up the space that the program meant to free. So it goes once
+it is *idle*: it has a successor, and no node or bucket receives it, or a delta against it. If the disk has no
+room for the next save, all these copies go at once. A program that deletes and saves in one breath is faster
+than a scan, so on such a *tight* disk no model is kept open in the first place.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from ringgossip.config import ShareFolder
+from ringgossip.content.record import Record
+from ringgossip.folders.mirror.absences import GRACE, Absences
+from ringgossip.folders.mirror.judging import Judge
+from ringgossip.folders.mirror.replacing import Standing, Verdict
+from ringgossip.folders.mirror.save import by_quiet_moments
+from ringgossip.folders.sharing.settling import Settling
+from ringgossip.protocol.peer.queries import Queries
+
+_GROWTH: Final = 1.25  # The next save may be this much larger than the last ones.
+
+
+class OwnCopies:
+    """Our copies of what was deleted from one mirrored folder."""
+
+    def __init__(self, share: ShareFolder, query: Queries, absences: Absences, judge: Judge) -> None:
+        self._share = share
+        self._query = query
+        self._absences = absences
+        self._judge = judge
+        self.ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
+
+    def note_ended(self, records: Iterable[Record]) -> None:
+        """Follow the copies of these versions after their names have expired."""
+        self.ending |= dict.fromkeys(records)
+
+    def forget_released(self) -> None:
+        """Stop following the ended versions that we no longer hold."""
+        self.ending = dict.fromkeys(filter(self._query.holds, self.ending))
+
+    def note_use(self, verdict: Verdict, now: float) -> None:
+        """Restart the idle time of the copies that have a use."""
+        is_successor_arriving = any(self._query.is_pulled(record.root) for record in verdict.successors)
+        for record in verdict.records:
+            is_delta_base = is_successor_arriving and self._judge.is_copied(record)
+            is_last_whole = verdict.standing is Standing.NO_SUCCESSOR
+            if is_last_whole or is_delta_base or self._query.is_pulled(record.root):
+                self._absences.deleted[record.name].used_at = now
+
+    def is_idle(self, verdict: Verdict, now: float) -> bool:
+        """Return whether our copies of these files have had no use for a while."""
+        return all(now >= self._absences.deleted[record.name].used_at + GRACE for record in verdict.records)
+
+    def releasable(
+        self, settling: Settling, deleted: list[Record], idle: list[Record], free: float
+    ) -> list[Record]:
+        """Return the versions whose copy goes now. Renamed files stay, because they take no space."""
+        if self._share.kind != "models":
+            return []  # The files of other kinds do not repeat each other.
+        all_copies = [*deleted, *self.ending]
+        records = all_copies if free < _GROWTH * _largest_save(all_copies) else idle
+        held = filter(self._query.holds, dict.fromkeys(filter(self._query.is_ours, records)))
+        return [record for record in held if record.name not in settling.renames.pending]
+
+
+def lacks_room_for_a_save(settling: Settling, free: float) -> bool:
+    """Return whether the folder's largest save would not fit again."""
+    if free >= _GROWTH * sum(seen.signature.size for seen in settling.seen.values()):
+        return False
+    saves = by_quiet_moments({name: settling.modified(name) for name in settling.seen}, GRACE)
+    sizes = (sum(settling.seen[name].signature.size for name in names) for names in saves)
+    return free < _GROWTH * max(sizes, default=0)
+
+
+def _largest_save(records: Iterable[Record]) -> int:
+    sizes: Counter[int] = Counter()
+    for record in dict.fromkeys(records):
+        sizes[record.life.published_at] += record.size
+    return max(sizes.values(), default=0)
