@@ -32,11 +32,13 @@ class Expectation(NamedTuple):
     is_checkpoint: bool  # A folder's files are to be compared with those of other saves.
     is_next_run: bool = False  # The predecessor came from another folder.
     last_file: str = ""  # what completes a folder
+    may_be_a_marker: bool = True  # Under `as:`, a marker would become a version of the model.
 
 
 class _Contents(NamedTuple):
     has_data: bool = True
     flaw: str = ""
+    is_empty: bool = False
 
 
 def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
@@ -58,6 +60,8 @@ def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
     before = expected.predecessor
     if not contents.has_data and before is not None and not _is_zeros(before):
         raise _stump(source, expected, f"is empty or has only zeros, unlike {before.key.text}")
+    if contents.is_empty and not expected.may_be_a_marker:
+        raise ArtifactRefused(f"{source} is empty, so it is no version of {expected.name}: narrow `match:`")
     return b"", b""
 
 
@@ -109,7 +113,7 @@ def _read(path: Path) -> _Contents:
     # The store reports a file that is unreadable or changing, and a torn zip.
     with suppress(ArtifactRefused, OSError), open_steady(path) as (file, size):
         flaw = "is cut short" if lacks_end(file, size, path.suffix) else why_stump(file, size)
-        return _Contents(not is_blank(file, size), flaw)
+        return _Contents(not is_blank(file, size), flaw, is_empty=size == 0)
     return _Contents()
 
 

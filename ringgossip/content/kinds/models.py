@@ -30,13 +30,18 @@ _NEVER_EMPTY = (
 )
 
 
+def has_checkpoint_suffix(name: str) -> bool:
+    """Return whether a file of this name cannot be whole if it is empty."""
+    return Path(name).suffix in _NEVER_EMPTY
+
+
 def inspect_source(path: Path) -> Inspection:
     """Check `path` as thoroughly as its format allows, CRCs included; warnings say what was not checked.
 
     Raises `ArtifactRefused` with the reason when it is torn, damaged, or empty and named like a checkpoint.
     """
     with open_steady(path) as (file, size):
-        if size == 0 and path.suffix in _NEVER_EMPTY:
+        if size == 0 and has_checkpoint_suffix(path.name):
             raise ArtifactRefused(f"{path} is empty: publish it when it is written")
         head = file.read(9)
         try:

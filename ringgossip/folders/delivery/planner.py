@@ -310,7 +310,7 @@ class Planner:
         if entry.signature != UNVERIFIED or entry.is_link or not KINDS[entry.key.kind].essential:
             return False
         placed = (other for other in list(self.entries.values()) if other.signature not in (None, UNVERIFIED))
-        keys = (other.key for other in placed if other.key.kind == entry.key.kind)
+        keys = (other.key for other in placed if other.key.kind == entry.key.kind and not other.is_marker)
         return all(map(self.query.is_unlisted, keys))
 
     def _ask_catalog(

@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 
 from ringgossip._base.signature import Signature
+from ringgossip.content.kinds.models import has_checkpoint_suffix
+from ringgossip.content.markers import is_marker_file
 from ringgossip.content.pointers import Target, newest_until
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Settling, Sighting
@@ -67,14 +69,20 @@ def _others(settling: Settling, entries: Iterable[Settling]) -> list[Settling]:
 
 
 def _times(after: str, entries: list[Settling]) -> dict[str, int]:
-    """Return when each match was modified."""
+    """Return when each match was modified. Markers are targets only if nothing else matches."""
     pattern = after.removesuffix("/")
-    return {
-        path: entry.modified(path)
-        for entry in entries
-        for path in entry.seen
-        if fnmatchcase(path.removesuffix("/"), pattern)
-    }
+    checkpoints: dict[str, int] = {}
+    markers: dict[str, int] = {}
+    for entry in entries:
+        for path, seen in entry.seen.items():
+            if fnmatchcase(path.removesuffix("/"), pattern):
+                # An empty `step-5.pt` is no marker, but a killed save. Its pointer must wait for it.
+                is_empty = is_marker_file(entry.share.kind, seen.signature.size)
+                times = (
+                    markers if is_empty and not (seen.is_cut or has_checkpoint_suffix(path)) else checkpoints
+                )
+                times[path] = entry.modified(path)
+    return checkpoints or markers
 
 
 def _search(after: str, sighting: Sighting, entries: list[Settling]) -> tuple[Target | None, str]:

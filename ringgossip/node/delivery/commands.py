@@ -34,6 +34,8 @@ _STDERR: Final = 2
 _MAX_LOGGED_BYTES: Final = 2000
 _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")  # systemd's, for the peer alone
 
+_Age = tuple[bool, Position]
+
 
 class Run(NamedTuple):
     """One pending run. `ended` is called unless the peer stops first."""
@@ -43,7 +45,7 @@ class Run(NamedTuple):
     key: ArtifactKey
     sequence: int
     ended: Callable[[], None]
-    age: Position = (0, (), "")  # Smaller ones run first.
+    age: _Age = (False, (0, (), ""))  # Smaller ones run first.
     is_early: Callable[[], bool] = lambda: False  # It stays in the queue while this returns True.
 
 
@@ -120,7 +122,7 @@ class Announcer:
         if KINDS[slot.kind].has_games or not entry.saved_ns:
             return  # These have no order.
         matches = [(slot.path, entry), *self._candidates(files, rule, slot.path)]
-        newest = max(position_at(match.saved_ns, path) for path, match in matches)[-1]
+        newest, _ = max(matches, key=lambda match: _age(*match))
         self.newest[rule] = newest
         if newest != slot.path:
             await self._thread.call(partial(files.command_due, newest))
@@ -178,8 +180,13 @@ class Announcer:
             is_newest = self.newest.get(rule) == path
             return is_newest and trio.current_time() < deadline and self._expects_older(rule, entry)
 
-        current, age = partial(self._planner.rule_for, entry.key), position_at(entry.saved_ns, path)
+        current, age = partial(self._planner.rule_for, entry.key), _age(path, entry)
         self._commands.add(Run(current, files.folder / path, entry.key, entry.sequence, ended, age, is_early))
+
+
+def _age(path: str, entry: Entry) -> _Age:
+    """Markers come first: a server that loads each path must end up with a model."""
+    return not entry.is_marker, position_at(entry.saved_ns, path)
 
 
 async def _execute(rule: DeliverRule, run: Run) -> str:

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip.content.extracts import is_extract
+from ringgossip.content.markers import is_marker
 from ringgossip.content.order import is_older, numbers, pattern_of, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
@@ -207,7 +208,7 @@ class WaitForAll:
             raise (TimedOut if scope.cancelled_caught else OperationFailed)(f"{path}{more} is missing: {why}")
         if scope.cancelled_caught:
             raise TimedOut(f"at the timeout, this node is still learning which {self._kind} there are")
-        return sorted(self._found, key=lambda one: position(one.record))
+        return sorted(self._found, key=lambda found: (not is_marker(found.record), position(found.record)))
 
     async def catalog_known(self) -> None:
         """Wait until this node knows which names there are."""

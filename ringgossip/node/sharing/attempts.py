@@ -179,6 +179,7 @@ class Attempts:
             is_checkpoint=is_checkpoint,
             last_file=share.complete or last_file(name) or "",
             is_next_run=self.records.is_from_elsewhere(artifact),
+            may_be_a_marker=not share.as_,
         )
 
     def _skip_superseded(self, name: str, signature: Signature) -> bool:

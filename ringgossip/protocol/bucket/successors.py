@@ -16,6 +16,7 @@ from itertools import filterfalse
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.markers import is_marker_for_data
 from ringgossip.content.order import is_mirrored, mirror_series, position
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
@@ -170,7 +171,7 @@ class Successors:
 
     def _as_successor(self, other: Record, end: Record, *, is_renamed: bool) -> Presence:
         """Return whether the bucket has `other`; `NONE` unless that replaces the name which ends."""
-        if other.kind != end.kind or is_bundle(other):
+        if other.kind != end.kind or is_bundle(other) or is_marker_for_data(other, end):
             return Presence.NONE
         is_rotated = _is_rotated(end)
         if is_rotated and not is_renamed and position(other)[0] < end.life.position:

@@ -7,6 +7,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.content import folders
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
+from ringgossip.content.markers import is_marker_file
 from ringgossip.content.order import position
 from ringgossip.content.pointers import taken_mark, target_of
 from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
@@ -98,6 +99,11 @@ class Entry(NamedTuple):
     def holds(self, record: Record) -> bool:
         """Return whether a version's content was, or is being, put there."""
         return any(content.root == record.root.hex() for content in self.contents)
+
+    @property
+    def is_marker(self) -> bool:
+        """Whether the path holds an empty file among models."""
+        return any(is_marker_file(self.key.kind, content.size) for content in self.contents[-1:])
 
     def is_of(self, kind: str, name: str) -> bool:
         """Return whether this is the entry of a file or folder with this name, by any author."""

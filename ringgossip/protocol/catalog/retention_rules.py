@@ -3,6 +3,7 @@
 A rule with `newest: N` defines a series. It expires one of our checkpoints once N newer ones are safe, unless
 a pointer names it. A checkpoint is one name, or all names in a checkpoint's folder. With `authors: all`, the
 rule also signs a cutoff that ends the older checkpoints of other authors (`content/cutoffs.py`).
+Markers (`content/markers.py`) end with the checkpoints, and count only if the rule matches nothing else.
 
 A rule that is added later also reaches artifacts that were published without terms, by an amendment. So does
 raising or removing `seconds`. Other terms that a version already has change only with its next version.
@@ -15,7 +16,8 @@ from typing import Final, NamedTuple
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.counted import checkpoint_in, checkpoint_of
 from ringgossip.content.extracts import is_extract
-from ringgossip.content.order import Position, mirror_series, position
+from ringgossip.content.markers import is_marker
+from ringgossip.content.order import Position, mirror_series, numbers, position
 from ringgossip.content.parts import BULK
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
@@ -172,9 +174,10 @@ class RetentionRules:
             plan.terms[record.key] = terms.without_expiry() if record.life.is_exempt else terms
         for rule, records in self._groups(listed).items():
             count = self._count(rule)
-            staying, beyond = self._split(_checkpoints(rule, records), count)
+            checkpoints = _checkpoints(rule, records)
+            staying, beyond = self._split(_counted(checkpoints), count)
             named = self._named(rule)
-            for files in beyond:
+            for files in [*beyond, *_outdated_markers(checkpoints, staying, count)]:
                 if _checkpoint_of(rule, files[0].name) not in named:
                     plan.expiring.update({record.key: _series_of(rule) for record in files})
             if len(staying) > count:
@@ -280,7 +283,7 @@ class RetentionRules:
         if not others:
             return None
         own = [files for files in staying if files[0].series == _series_of(rule) and files[0].life.newest]
-        safe = self._newest_safe(rule, own + others, count)
+        safe = self._newest_safe(rule, _counted(own + others), count)
         if len(safe) < count:
             return None
         carrier = safe[0][0]
@@ -322,7 +325,7 @@ class RetentionRules:
             return False
         if self._own is not None and len(self._own) <= (rule.newest or 0):
             return False
-        ordered = _checkpoints(rule, self._groups(self._listed()).get(rule, []))
+        ordered = _counted(_checkpoints(rule, self._groups(self._listed()).get(rule, [])))
         return any(record in files for files in ordered[self._count(rule) :])
 
     def problems(self, now: float) -> list[Problem]:
@@ -360,6 +363,24 @@ def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
     for record in sorted(records, key=lambda record: (-record.size, record.name)):
         found.setdefault((record.origin, _checkpoint_of(rule, record.name)), []).append(record)
     return sorted(found.values(), key=_position, reverse=True)
+
+
+def _counted(checkpoints: list[_Files]) -> list[_Files]:
+    """Leave out the markers, unless the rule is one for markers, such as `*.done`."""
+    return [files for files in checkpoints if not is_marker(files[0])] or checkpoints
+
+
+def _outdated_markers(checkpoints: list[_Files], staying: list[_Files], count: int) -> list[_Files]:
+    """Return the markers from before the oldest checkpoint that stays.
+
+    `step-5.started` is older than `step-5.pt`, and with coarse file times `step-5.done` may seem so too.
+    Their numbers show that they belong to it.
+    """
+    if len(staying) < count:
+        return []
+    steps = {numbers(files[0].name) for files in staying}
+    markers = (files for files in checkpoints if is_marker(files[0]) and numbers(files[0].name) not in steps)
+    return [files for files in markers if _position(files) < _position(staying[-1])]
 
 
 def _position(files: _Files) -> Position:

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.text import bytes_text, seconds_text
 from ringgossip.config.settings import Keep
 from ringgossip.content.extracts import is_extract
+from ringgossip.content.markers import is_marker
 from ringgossip.content.order import Position, position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
@@ -38,7 +39,7 @@ class _Cutoff(NamedTuple):
 
 
 def _counts_toward_newest(record: Record) -> bool:
-    return not (is_bundle(record) or is_extract(record.key))
+    return not (is_bundle(record) or is_marker(record) or is_extract(record.key))
 
 
 class KeepRules:

@@ -12,6 +12,7 @@ from collections.abc import Collection
 from functools import partial
 from itertools import islice
 
+from ringgossip.content.markers import is_marker, is_marker_for_data
 from ringgossip.content.order import is_mirrored, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
@@ -137,7 +138,7 @@ class LastCheckpoints:
         step = self._catalog.steps.of(other)
         if step is not None and record.name.startswith(step.folder) and other.origin != record.origin:
             return False
-        if is_bundle(other) or _may_be_of_one_checkpoint(record, other):
+        if is_bundle(other) or is_marker_for_data(other, record) or _may_be_of_one_checkpoint(record, other):
             return False
         if is_mirrored(record) and is_thinner(other, record):
             return False
@@ -160,5 +161,7 @@ def _may_be_of_one_checkpoint(record: Record, other: Record) -> bool:
 
 def _is_later_save(old: Record, other: Record) -> bool:
     """0.6.0 ends a name that shows no successor in another series, and does not say what replaces it."""
-    is_sibling = other.key[:2] == old.key[:2] and is_mirrored(other) and not is_bundle(other)
+    is_sibling = (
+        other.key[:2] == old.key[:2] and is_mirrored(other) and not (is_bundle(other) or is_marker(other))
+    )
     return is_sibling and not is_thinner(other, old) and other.life.published_at > old.life.published_at

@@ -18,6 +18,7 @@ repaired and handed over, and outlast the week.
 from collections.abc import Iterator
 from typing import Final
 
+from ringgossip.content.markers import is_marker
 from ringgossip.content.order import position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of
@@ -159,9 +160,9 @@ class Undo:
     def _last_checkpoint(self, ended: list[Record]) -> list[Record]:
         """Return the files of the checkpoint that ended last; of several that ended at once, the newest."""
         ended_at = {record: self._ends[record.key].life.published_at for record in ended}
-        latest = max(ended_at.values())
+        latest = max((not is_marker(record), ended_at[record]) for record in ended)[1]
         together = [record for record in ended if ended_at[record] >= latest - _TOGETHER]
-        last = max(together, key=position)
+        last = max(together, key=lambda record: (not is_marker(record), position(record)))
         if last.life.partners:
             return [record for record in together if record == last or _are_of_one_save(record, last)]
         return [record for record in together if position(last)[0] - position(record)[0] <= _ONE_SAVE]
