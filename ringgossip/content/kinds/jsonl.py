@@ -11,13 +11,14 @@ zeros that a truncation leaves under a writer which does not append.
 """
 
 import codecs
-import json
 import os
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from ringgossip._base.descriptors import open_fd
 from ringgossip.content.kinds import open_steady
@@ -124,9 +125,13 @@ def is_whole_value(line: bytes) -> bool:
     """Return whether a line without a newline is complete: an object or array that cannot be continued."""
     if not line.rstrip().endswith((b"}", b"]")):
         return False
+    # Python also writes NaN, Infinity and lone surrogates, which strict JSON lacks.
+    for written, strict in ((b"NaN", b"0"), (b"Infinity", b"0"), (rb"\ud", rb"\u0")):
+        line = line.replace(written, strict)
     try:
-        json.loads(line)
-    except (ValueError, RecursionError):
+        # `Raw` only checks the syntax. As objects, a list of moves takes twenty times the size of its text.
+        msgspec.json.decode(line.removeprefix(codecs.BOM_UTF8), type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):
         return False
     return True
 
