@@ -250,7 +250,9 @@ class Planner:
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(slot)
         is_overwritten = record.sequence > record.life.since + 1 or index_of(record.name) is not None
-        links = may_link(rule, mirrored) and not (is_of_a_save and is_overwritten)
+        # Nor does it wait for the rest of its save. But each version of a folder has a path of its own.
+        may_run_ahead = is_of_a_save and is_overwritten and not record.is_folder
+        links = may_link(rule, mirrored) and not may_run_ahead
         links = links or (mirrored and self._stays_a_link(record, rule))
         return PutVersion(record, bundle, links and not is_bound, due, swap)
 
