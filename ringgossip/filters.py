@@ -47,10 +47,10 @@ SCORED_FOLDER: Final = re.compile(
 )
 
 
-def fits_inside(name: str, match: Globs) -> bool:
+def may_fit_inside(name: str, match: Globs) -> bool:
     """Return whether a `match:` may mean a file in a checkpoint folder that is named after its score.
 
-    `*.pt` has always delivered `best-0.9/model.pt`, which now travels with its folder.
+    `*.pt` delivers `best-0.9/` if that has `model.pt`. A name does not show this: the caller must check it.
     """
     folder = name.removesuffix("/")
     if SCORED_FOLDER.fullmatch(folder.rpartition("/")[2]) is None:

@@ -40,7 +40,7 @@ from ringgossip.config.values import (
 )
 from ringgossip.config.wants import FILTERS, WANTS, split_wants
 from ringgossip.errors import UsageError
-from ringgossip.filters import Filter, Globs, fits, fits_inside
+from ringgossip.filters import Filter, Globs, fits, may_fit_inside
 from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
@@ -245,9 +245,11 @@ class DeliverRule:
 
     def matches(self, kind: str, name: str) -> bool:
         """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""
-        if kind != self.kind:
-            return False
-        return fits(name, self.match) or (kind == "models" and fits_inside(name, self.match))
+        return kind == self.kind and fits(name, self.match)
+
+    def may_match_inside(self, kind: str, name: str) -> bool:
+        """Return whether this rule also applies to a folder of this name, if that has a matching file."""
+        return kind == self.kind == "models" and may_fit_inside(name, self.match)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "folder", self.folder.absolute())

@@ -22,6 +22,7 @@ from ringgossip._base.disks import threshold
 from ringgossip._base.paths import exists, is_file
 from ringgossip.config.settings import DiskRules
 from ringgossip.content.chunks import chunk_count, chunk_length
+from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import StoreError
@@ -718,6 +719,11 @@ class Store:
             is_start = any(one.signature.inode == place.signature.inode for one in newest)
             return self._layout.replica_path(*record.key) if is_start else None
         return place.path if place is not None and place.own is None else None
+
+    def held_listing(self, record: Record) -> Listing | None:
+        """Return the files of a folder's version, if it is stored. Never blocks."""
+        place = self._holdings.table.version(record)
+        return None if place is None else place.listing
 
     def disposable_copy(self, record: Record, file: Path) -> Path:
         """Return a copy of a version's file that programs may change. The next start deletes it."""

@@ -14,11 +14,13 @@ from typing import Final, NamedTuple
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.checkpoints import last_file
+from ringgossip.content.folders import Listing
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key
+from ringgossip.filters import fits
 from ringgossip.folders.delivery.saves import SaveDeliveries, Swap
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
@@ -61,12 +63,20 @@ class Planner:
     """The decisions for one folder, for all rules that name it."""
 
     def __init__(
-        self, query: Queries, all_: Callable[[], Iterable["Planner"]], wake: Callable[[], None] = lambda: None
+        self,
+        query: Queries,
+        all_: Callable[[], Iterable["Planner"]],
+        wake: Callable[[], None] = lambda: None,
+        listing_of: Callable[[Record], Listing | None] = lambda _: None,
     ) -> None:
-        """`all_` returns the planners of this peer: a pointer and its target may be in different folders."""
+        """`all_` returns the planners of this peer: a pointer and its target may be in different folders.
+
+        `listing_of` returns the files of a folder that this node stores.
+        """
         self.query = query
         self._all = all_
         self._wake = wake
+        self._listing_of = listing_of
         self.rules: Sequence[DeliverRule] = ()
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
         self.entries = Entries()
@@ -88,8 +98,30 @@ class Planner:
     # --- queries ----------------------------------------------------------------------------------
 
     def rule_for(self, name: Slot | ArtifactKey) -> DeliverRule | None:
-        """Return the first rule that matches."""
-        return next((rule for rule in self.rules if rule.matches(name.kind, name.name)), None)
+        """Return the first rule that matches a name, or else a file inside it."""
+        by_name = (rule for rule in self.rules if rule.matches(name.kind, name.name))
+        by_content = (rule for rule in self.rules if self._matches_inside(rule, name))
+        return next(by_name, None) or next(by_content, None)
+
+    def _matches_inside(self, rule: DeliverRule, name: Slot | ArtifactKey) -> bool:
+        if not rule.may_match_inside(name.kind, name.name):
+            return False
+        folder = name.name.removesuffix("/") + "/"
+        versions = self.query.named(name.kind, folder)
+        if listings := list(filter(None, map(self._listing_of, versions))):
+            files = (file.path for listing in listings for file in listing.entries if file.is_file)
+            return any(fits(folder + path, rule.match) for path in files)
+        if any(map(self.query.has_shared_copy, versions)):
+            return True  # Another node of our storage group has the listing.
+        # What was delivered keeps its rule without a replica, so that it is removed when it ends.
+        entry = self.entry(Slot.of(ArtifactKey(name.kind, name.origin, folder), rule.by_node))
+        return entry is not None and entry.key.name == folder
+
+    def needs_listing(self, record: Record) -> bool:
+        """Return whether only a download can show if a rule applies to a folder."""
+        if not record.is_folder or self.query.holds(record) or self.rule_for(record.key):
+            return False
+        return any(rule.may_match_inside(record.kind, record.name) for rule in self.rules)
 
     def slot_of(self, key: ArtifactKey) -> Slot | None:
         """Return the slot in which an artifact is delivered here; None if no rule matches."""

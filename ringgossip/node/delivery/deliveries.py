@@ -70,13 +70,20 @@ class Deliveries:
         return self._destinations.values()
 
     def getting(self, kind: str, name: str | None = None) -> list[Destination]:
-        """Return the folders that get a name, or any of a kind. Raises `UsageError` if there is none."""
-        rules = (rule for rule in self._engine.config.deliver if rule.kind == kind)
-        folders = dict.fromkeys(rule.folder for rule in rules if name is None or rule.matches(kind, name))
+        """Return the folders that may get a name, or any of a kind. Raises `UsageError` if there is none."""
+        rules = [rule for rule in self._engine.config.deliver if rule.kind == kind]
+        if name is not None:
+            rules = [rule for rule in rules if rule.matches(kind, name) or rule.may_match_inside(kind, name)]
+        if not rules:
+            raise _no_rule(f"{kind} {name}" if name else kind)
+        return [self._destinations[folder] for folder in dict.fromkeys(rule.folder for rule in rules)]
+
+    def taking(self, key: ArtifactKey) -> list[Destination]:
+        """Like `getting`, for an artifact that has arrived, so that its files are known."""
+        folders = [folder for folder in self.getting(key.kind, key.name) if folder.planner.rule_for(key)]
         if not folders:
-            what = f"{kind} {name}" if name else kind
-            raise UsageError(f"no rule of `deliver:` matches {what}: add one, or wait without it")
-        return [self._destinations[folder] for folder in folders]
+            raise _no_rule(f"{key.kind} {key.name}")
+        return folders
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -221,3 +228,7 @@ class Deliveries:
         rest = sum(len(one.planner.notes) for one in self._all()) - _MAX_WARNINGS
         texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
         return found + [problem("delivery_incomplete", text, "see `ringgossip help rules`") for text in texts]
+
+
+def _no_rule(what: str) -> UsageError:
+    return UsageError(f"no rule of `deliver:` matches {what}: add one, or wait without it")

@@ -93,7 +93,12 @@ class Destination:
         self._all = all_
         self.folder = folder
         self.problems: dict[str, str] = {}  # path below the folder -> why it is not delivered
-        self.planner = Planner(engine.core.query, lambda: [one.planner for one in all_()], self._wake_up)
+        self.planner = Planner(
+            engine.core.query,
+            lambda: [one.planner for one in all_()],
+            self._wake_up,
+            engine.store.held_listing,
+        )
         self._engine = engine
         self._thread = engine.pools.for_folder()[0]
         self._orders = Orders(folder, engine)

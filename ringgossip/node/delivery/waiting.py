@@ -191,6 +191,7 @@ class WaitForAll:
                 self._broken = {}
                 self._is_stale = False
                 keys = self._readable_keys()
+                await self._fetch_listings(keys, max(timeout, _MIN_SECONDS))
                 async with trio.open_nursery() as nursery:
                     for folder in self._folders:
                         for slot in filter(None, dict.fromkeys(map(folder.planner.slot_of, keys))):
@@ -232,6 +233,16 @@ class WaitForAll:
                 f"this node may read none of the listed {self._kind}: see `ringgossip help security`"
             )
         return keys
+
+    async def _fetch_listings(self, keys: list[ArtifactKey], timeout: float) -> None:
+        """Download the folders like `best-0.9/`, of which `match: "*.pt"` may mean a file."""
+        for record in filter(None, map(self._query.record, keys)):
+            is_undecided = any(folder.planner.needs_listing(record) for folder in self._folders)
+            if is_undecided and not self._query.is_lost(record):
+                with contextlib.suppress(RinggossipError):
+                    await self._engine.request(
+                        WaitRequest(record.kind, record.name, record.origin, None, None, timeout)
+                    )
 
     def _is_of_broken_step(self, record: Record) -> bool:
         """Return whether a file's step lacks a machine's share. A job resumes from the step before."""

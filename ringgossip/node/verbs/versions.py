@@ -120,6 +120,7 @@ class VersionVerbs:
         if isinstance(arrived, Found):
             return self._delivered(arrived, "")
         if delivered:
+            folders = self._deliveries.taking(arrived.record.key)
             wanted = arrived.record, version is not None, deadline
             found = [await wait_for_one(self._engine, folder, *wanted) for folder in folders]
             if self._query.is_ours(arrived.record):
