@@ -30,6 +30,11 @@ def is_for_people(path: str) -> bool:
     return path.endswith(_NOT_FOR_PROGRAMS)
 
 
+def is_text(path: str) -> bool:
+    """Return whether a file has a format for text or for people, and so holds no weights."""
+    return path.endswith(_TEXT) or is_for_people(path)
+
+
 def without_notes(times: Mapping[str, int], last_file: str = "") -> list[str]:
     """Return the files of a checkpoint, given their mtimes, without those that only describe it.
 

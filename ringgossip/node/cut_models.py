@@ -14,7 +14,16 @@ from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.endings import lacks_end
 from ringgossip.content.kinds.stumps import is_blank, why_stump
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.parts import BULK, file_names_of, lacks_parts, parts_of, without_notes, yields_to
+from ringgossip.content.parts import (
+    BULK,
+    file_names_of,
+    is_text,
+    lacks_parts,
+    parts_of,
+    without_notes,
+    yields_to,
+)
+from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.folders import scan
@@ -32,6 +41,7 @@ class Expectation(NamedTuple):
     is_checkpoint: bool  # A folder's files are to be compared with those of other saves.
     is_next_run: bool = False  # The predecessor came from another folder.
     last_file: str = ""  # what completes a folder
+    was_empty_before: bool = False  # An earlier save of its mirror has left such a file empty too.
     may_be_a_marker: bool = True  # Under `as:`, a marker would become a version of the model.
 
 
@@ -58,11 +68,23 @@ def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
     if contents.flaw:
         raise _stump(source, expected, contents.flaw)
     before = expected.predecessor
+    if contents.is_empty and _is_empty_report(expected):
+        return b"", b""
     if not contents.has_data and before is not None and not _is_zeros(before):
         raise _stump(source, expected, f"is empty or has only zeros, unlike {before.key.text}")
     if contents.is_empty and not expected.may_be_a_marker:
         raise ArtifactRefused(f"{source} is empty, so it is no version of {expected.name}: narrow `match:`")
     return b"", b""
+
+
+def _is_empty_report(expected: Expectation) -> bool:
+    """Return whether a program writes a file empty on purpose, like a list of the samples that have failed.
+
+    Repetition alone does not show that: a job that runs out of memory in each save empties its weights too.
+    """
+    before = expected.predecessor
+    is_report = is_text(expected.name) or (before is not None and before.size <= MAX_POINTER_BYTES)
+    return expected.was_empty_before and is_report
 
 
 def _check_folder(

@@ -19,9 +19,10 @@ from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.order import position_at
+from ringgossip.content.order import pattern_of, position_at
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Scalar
 from ringgossip.folders.sharing.early import Change, EarlyFinish, Form
@@ -37,6 +38,7 @@ _OPEN_SECONDS = 120.0  # After this long, a model is published although its writ
 _REST_SECONDS = 60.0  # Linux hides further writes to a mapped page until it is written back, within 35 s.
 _REHASH_RATE = 2e6  # bytes per second, on average, for a log that comes to rest after every line
 _DRAIN_REHASH_BYTES = 256 << 20  # A drain has no time to hash a larger log again.
+_MAX_EMPTY_PATTERNS = 4096
 
 
 class Sighting(NamedTuple):
@@ -152,6 +154,7 @@ class Settling:
         self._appends = KINDS[share.kind].appends and not share.after
         self._finishes_singly = share.finishes_early and not share.sends_saves
         self._unsettled: list[str] = []  # the files that never settle, as of the last scan
+        self._first_empty: dict[str, float] = {}  # by pattern: when an empty file was first tried
         self._early = EarlyFinish(share.settle_seconds, lambda name: self.seen[name].done is not None)
 
     def forget_idle(self) -> None:
@@ -178,6 +181,15 @@ class Settling:
         if seen is None or seen.signature != signature or self._stays(name):
             return False
         return seen.done != signature and max(seen.tried_at, seen.done_at) < seen.since
+
+    def note_empty(self, name: str, now: float) -> None:
+        """Note that a program has finished a file without any content."""
+        pattern = pattern_of(name)
+        put_newest(self._first_empty, pattern, self._first_empty.get(pattern, now), _MAX_EMPTY_PATTERNS)
+
+    def was_empty_before(self, name: str) -> bool:
+        """Return whether a file of this pattern was finished empty before this one was written."""
+        return self._first_empty.get(pattern_of(name), math.inf) < self.seen[name].since
 
     def _stays(self, name: str) -> bool:
         return name in self.unfinished or name in self.held

@@ -179,6 +179,7 @@ class Attempts:
             is_checkpoint=is_checkpoint,
             last_file=share.complete or last_file(name) or "",
             is_next_run=self.records.is_from_elsewhere(artifact),
+            was_empty_before=share.sends_saves and self.settling.was_empty_before(name),
             may_be_a_marker=not share.as_,
         )
 
@@ -221,6 +222,8 @@ class Attempts:
             seen.busy = False
             return  # Nothing was tried, so a flush still has its attempt.
         seen.tried_at, seen.tried, seen.content = started, signature, None
+        if signature.size == 0:
+            self.settling.note_empty(name, started)
         seen.is_stump = isinstance(outcome, Stump)
         seen.is_cut = isinstance(outcome, ArtifactRefused) and not isinstance(outcome, Unfinished)
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
