@@ -240,6 +240,12 @@ def with_facts(metadata: Mapping[str, Any], facts: Mapping[str, Any]) -> dict[st
     return next((each for each in fitting if _size(each) <= _MAX_WITH_CONFIGS), found)
 
 
+def with_optional(metadata: Mapping[str, Any], key: str, value: str) -> Mapping[str, Any]:
+    """Add a key, unless the author has set it, or has left no room for it."""
+    extended = {key: value, **metadata}
+    return extended if _size(extended) <= _MAX_WITH_CONFIGS else metadata
+
+
 def make_config_key(board_type: str, num_players: int) -> str:
     """Return a config key such as `hex8_2p`. Raises `UsageError` for an invalid board or player count."""
     return f"{check_board_type(board_type)}_{check_num_players(num_players)}p"

@@ -31,6 +31,7 @@ from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.cut_models import Expectation, check_save
 from ringgossip.node.engine import Engine
+from ringgossip.node.pointer_texts import with_named_path
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.storage.files.disk import only
@@ -253,11 +254,12 @@ class Publisher:
         before = core.query.visible(key)
         recycle = before is not None and not core.query.is_pulled(before.root)
         may_be_empty = core.query.all_members_take_empty_models()
-        return partial(
-            self._prepare, what, recycle, may_be_empty, core.query.all_members_take_any_games_name()
-        )
+        has_any_name = core.query.all_members_take_any_games_name()
+        return partial(self._prepare, what, core.query.record(key), recycle, may_be_empty, has_any_name)
 
-    def _prepare(self, what: Publication, recycle: bool, may_be_empty: bool, has_any_name: bool) -> Prepared:
+    def _prepare(
+        self, what: Publication, known: Record | None, recycle: bool, may_be_empty: bool, has_any_name: bool
+    ) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
         if what.is_temporary:
             return store.take_over(kind, what.source, name, what.metadata)
@@ -284,6 +286,9 @@ class Publisher:
             store.discard(prepared)
             reason = "it is empty, which some members refuse: upgrade them to 0.7.0"
             raise Postponed(f"{what.source} was not published: {reason}", reason)
+        for share in self._engine.config.share:
+            if share.mirrors_models and share.kind == kind and what.source == share.folder / name:
+                prepared = with_named_path(prepared, share.folder, known)
         return replace(prepared, parts=parts, file_names=file_names) if parts else prepared
 
     def _takeover_remedy(self, what: Publication, before: str) -> str:

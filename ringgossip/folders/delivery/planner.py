@@ -15,6 +15,7 @@ from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.folders import Listing
+from ringgossip.content.named_paths import is_within
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
@@ -86,6 +87,9 @@ class Planner:
         self.held: set[Slot] = set()  # those that keep an earlier version, for a pointer or a torn save
         self.may_have_older: dict[Slot, None] = {}  # slots for which `searches` is to ask other nodes
         self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
+        self._kept_for: dict[
+            Slot, dict[Slot, None]
+        ] = {}  # for a mirror's `latest`, what has expired under it
         self._saves = SaveDeliveries(self)
         self._behind_bundle: dict[Slot, Record] = {}  # versions whose listed sidecars are of a later one
         self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
@@ -332,6 +336,9 @@ class Planner:
         pointers = to_content if slot.origin else to_name
         if chosen is Otherwise.REMOVE and pointers and not entry.is_link:
             return Otherwise.HELD
+        if chosen is Otherwise.REMOVE and (latest := self._named_by(entry)) is not None:
+            self._kept_for.setdefault(latest, {})[slot] = None
+            return Otherwise.HELD
         if chosen is Otherwise.REMOVE and self._may_be_last_model(entry):
             return Otherwise.LEAVE  # The sweep comes back to it.
         return chosen
@@ -440,10 +447,21 @@ class Planner:
     def _pointers_to(self, slot: Slot) -> list[Entry]:
         return [entry for planner in self._all() for entry in planner.entries.pointers(slot.kind, slot.name)]
 
+    def _named_by(self, entry: Entry) -> Slot | None:
+        """Return the slot of a `latest` that names an expired copy, unless its author has ended that."""
+        record = self.query.record(entry.key)
+        if entry.is_link or entry.is_away or record is None or record.withdrawn:
+            return None
+        paths = self.query.named_paths(record.kind).items()
+        slots = (self.slot_of(key) for key, path in paths if is_within(record.name, path))
+        return next(filter(None, slots), None)
+
     def _follow_pointers(self, slot: Slot, before: Entry | None) -> None:
         """Schedule the pointers that wait for this slot and, if it is a pointer, its old and new target."""
         after = self.entry(slot)
         has_changed = after != before
+        for target_slot in self._kept_for.pop(slot, ()) if has_changed else ():
+            self.mark(target_slot)
         named = [Target.parse(entry.target) for entry in (before, after) if entry is not None]
         for planner in self._all():
             planner._mark_waiting_pointers(self, slot, has_changed)

@@ -14,6 +14,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import with_facts
+from ringgossip.content.named_paths import NAMED_PATH, named_path
 from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
@@ -175,6 +176,8 @@ class ShareRecords:
             is_done = record.life.published_at > modified_ns // 10**6
         else:
             metadata = with_facts(self._share.metadata, source.facts)
+            if path := named_path(record):
+                metadata.setdefault(NAMED_PATH, path)
             is_done = without_epoch(record.metadata) == without_epoch(metadata) and serves(record)
         if is_done:
             self.published(name, record, source.root != record.root)

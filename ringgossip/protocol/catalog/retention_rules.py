@@ -10,6 +10,7 @@ raising or removing `seconds`. Other terms that a version already has change onl
 No rule ends a name that has a version which was offloaded for good (`Life.is_exempt`).
 """
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -17,6 +18,7 @@ from ringgossip.config.settings import RetentionRule
 from ringgossip.content.counted import checkpoint_in, checkpoint_of
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.markers import is_marker
+from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import Position, mirror_series, numbers, position
 from ringgossip.content.parts import BULK
 from ringgossip.content.pointers import target_of
@@ -147,7 +149,7 @@ class RetentionRules:
             self._due = min(self._due, now + _DELAY)
 
     def _concerns_rules(self, record: Record) -> bool:
-        if record.origin != self._name and not (record.series or target_of(record)):
+        if record.origin != self._name and not (record.series or target_of(record) or named_path(record)):
             return False
         # Without rules, a pass still takes back the lifetime that a removed rule gave.
         return bool(self._rules.settings.retention) or record.life.lifetime_from == FROM_RULE
@@ -177,9 +179,12 @@ class RetentionRules:
             checkpoints = _checkpoints(rule, records)
             staying, beyond = self._split(_counted(checkpoints), count)
             named = self._named(rule)
-            for files in [*beyond, *_outdated_markers(checkpoints, staying, count)]:
-                if _checkpoint_of(rule, files[0].name) not in named:
-                    plan.expiring.update({record.key: _series_of(rule) for record in files})
+            plan.expiring.update(_ends(rule, beyond, named))
+            if len(staying) >= count:
+                kept = (
+                    record for record in listed if record.key not in plan.expiring and _fits(rule, record)
+                )
+                plan.expiring.update(_ends(rule, _outdated_markers(checkpoints, staying, kept), named))
             if len(staying) > count:
                 plan.stuck.append(rule)
             if (found := self._cutoff(rule, staying, count)) is not None:
@@ -258,11 +263,11 @@ class RetentionRules:
         return max([rule.newest or 0, *(record.life.newest for record in self._others(rule))])
 
     def _named(self, rule: RetentionRule) -> set[str]:
-        """Return the checkpoints that a pointer outside them names."""
-        pointers = (
-            (key, target) for key, target in self._series.pointers().items() if target.kind == rule.kind
-        )
-        pairs = ((key.name, _checkpoint_of(rule, target.name)) for key, target in pointers)
+        """Return the checkpoints, or folders of them, that a pointer outside them names."""
+        targets = self._series.pointers().items()
+        paths = {key: target.name for key, target in targets if target.kind == rule.kind}
+        paths |= self._series.named_paths(rule.kind)
+        pairs = ((key.name, _checkpoint_of(rule, path)) for key, path in paths.items())
         return {checkpoint for pointer, checkpoint in pairs if not pointer.startswith(f"{checkpoint}/")}
 
     def _split(self, ordered: list[_Files], count: int) -> tuple[list[_Files], list[_Files]]:
@@ -291,7 +296,7 @@ class RetentionRules:
         cutoff = min(_position(files)[0] for files in safe)
         # A cutoff ends all below it, so it must stop at a pointer's target and between two checkpoints.
         for files in sorted(others, key=lambda files: max(map(position, files)), reverse=True):
-            if max(map(position, files))[0] >= cutoff or _checkpoint_of(rule, files[0].name) in named:
+            if max(map(position, files))[0] >= cutoff or _is_named(files, named):
                 cutoff = min(cutoff, *(record.life.position for record in files))
         is_news = any(_position(files)[0] < cutoff for files in others) and cutoff >= carrier.life.cutoff
         return (carrier.key, cutoff) if is_news else None
@@ -365,22 +370,46 @@ def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
     return sorted(found.values(), key=_position, reverse=True)
 
 
+def _ends(rule: RetentionRule, checkpoints: list[_Files], named: set[str]) -> dict[ArtifactKey, int]:
+    """Return the entries of `_Plan.expiring` for those of these checkpoints that no pointer names."""
+    unnamed = (files for files in checkpoints if not _is_named(files, named))
+    return dict.fromkeys((record.key for files in unnamed for record in files), _series_of(rule))
+
+
+def _is_named(files: _Files, named: set[str]) -> bool:
+    parts = files[0].name.split("/")
+    return any("/".join(parts[:end]) in named for end in range(1, len(parts) + 1))
+
+
+def _fits(rule: RetentionRule, record: Record) -> bool:
+    return record.kind == rule.kind and fits(record.name, rule.match) and not is_bundle(record)
+
+
 def _counted(checkpoints: list[_Files]) -> list[_Files]:
     """Leave out the markers, unless the rule is one for markers, such as `*.done`."""
     return [files for files in checkpoints if not is_marker(files[0])] or checkpoints
 
 
-def _outdated_markers(checkpoints: list[_Files], staying: list[_Files], count: int) -> list[_Files]:
-    """Return the markers from before the oldest checkpoint that stays.
+def _outdated_markers(
+    checkpoints: list[_Files], staying: list[_Files], kept: Iterable[Record]
+) -> list[_Files]:
+    """Return the markers that are older than the newest checkpoints, and belong to none that is `kept`.
 
-    `step-5.started` is older than `step-5.pt`, and with coarse file times `step-5.done` may seem so too.
-    Their numbers show that they belong to it.
+    Only their numbers show that: `step-5.started` is older than `step-5.pt`, and a pin or a pointer may keep
+    an old step. A marker with `after:` is itself such a pointer, so it must end before its checkpoint can.
     """
-    if len(staying) < count:
+    markers = [
+        files for files in checkpoints if is_marker(files[0]) and _position(files) < _position(staying[-1])
+    ]
+    if not markers:
         return []
-    steps = {numbers(files[0].name) for files in staying}
-    markers = (files for files in checkpoints if is_marker(files[0]) and numbers(files[0].name) not in steps)
-    return [files for files in markers if _position(files) < _position(staying[-1])]
+    newest_steps = {numbers(files[0].name) for files in staying} - {()}
+    kept_steps = {numbers(record.name) for record in kept if not is_marker(record)} - {()}
+    return [
+        files
+        for files in markers
+        if numbers(files[0].name) not in (newest_steps if target_of(files[0]) else kept_steps)
+    ]
 
 
 def _position(files: _Files) -> Position:

@@ -1,6 +1,7 @@
 """The listed records of each series that have consented to `authors: all`, and the pointers to records."""
 
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import is_mirrored
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
@@ -15,6 +16,7 @@ class Series:
         self._catalog = catalog
         self._members: dict[tuple[str, int], dict[ArtifactKey, None]] = {}
         self._pointers: dict[ArtifactKey, Target] = {}
+        self._named_paths: dict[ArtifactKey, str] = {}
 
     def restore(self) -> None:
         """Find the members in the catalog: at startup, and after the signer of a cutoff was retired."""
@@ -25,6 +27,9 @@ class Series:
         self._pointers.pop(record.key, None)
         if not record.withdrawn and (target := target_of(record)) is not None:
             self._pointers[record.key] = target
+        self._named_paths.pop(record.key, None)
+        if not record.withdrawn and (path := named_path(record)):
+            self._named_paths[record.key] = path
         if record.series and record.life.newest and not self._catalog.unlisted(record):
             self._members.setdefault((record.kind, record.series), {})[record.key] = None
 
@@ -57,10 +62,16 @@ class Series:
 
     def pointers(self) -> dict[ArtifactKey, Target]:
         """Return the target of each pointer that counts."""
-        records = filter(None, map(self._catalog.get, self._pointers))
-        counting = (record for record in records if not self._catalog.unlisted(record))
+        return {key: target for key, target in self._pointers.items() if self._counts(key)}
+
+    def named_paths(self, kind: str) -> dict[ArtifactKey, str]:
+        """Return the path that each `latest` of a mirror names, if that file counts."""
         return {
-            record.key: self._pointers[record.key]
-            for record in counting
-            if not self._catalog.newer_author(record)
+            key: path for key, path in self._named_paths.items() if key.kind == kind and self._counts(key)
         }
+
+    def _counts(self, key: ArtifactKey) -> bool:
+        record = self._catalog.get(key)
+        return record is not None and not (
+            self._catalog.unlisted(record) or self._catalog.newer_author(record)
+        )

@@ -105,6 +105,7 @@ class Queries(MemberQueries):
         self.set_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
         self.pointers = m.series.pointers
+        self.named_paths = m.series.named_paths
         pointing = Pointing(context, choice=m.choice, history=m.history)
         self.delivery = pointing.delivery
         self.target_slots = pointing.slots

@@ -1,0 +1,44 @@
+"""What a mirror's `latest` names, so that `retention:` spares that checkpoint.
+
+Such a file travels with its save, and waits for nothing else. Its record only states the path that its text
+means. The pointers of `after:` state a content, and wait for that (`pointers.py`). The file names here are
+released behaviour, and frozen.
+"""
+
+from posixpath import basename, dirname, join
+from typing import Final
+
+from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.record import Record
+
+NAMED_PATH: Final = "points_to"  # the metadata key
+_ENCODED_KEY: Final = NAMED_PATH.encode()
+
+
+def is_pointer_name(name: str) -> bool:
+    """Return whether a file is named like DeepSpeed's `latest` or Detectron2's `last_checkpoint`."""
+    return basename(name).startswith("latest") or basename(name) == "last_checkpoint"
+
+
+def meanings(pointer: str, text: str) -> list[str]:
+    """Return the paths in a mirror that a pointer's text may mean, the most likely first."""
+    path = text.strip().removeprefix("./").removesuffix("/")
+    beside = [path, basename(path)]
+    if path.isascii() and path.isdigit():
+        beside += [f"iter_{path:0>7}", f"global_step_{path}"]  # Megatron, verl
+    names = (
+        join(dirname(pointer), meaning) for meaning in beside if meaning and not is_pointer_name(meaning)
+    )
+    return [name for name in names if check_artifact_name(name) is None]
+
+
+def named_path(record: Record) -> str:
+    """Return the file or folder that a version names; empty if it names none."""
+    if _ENCODED_KEY not in record.packed_metadata:  # Spares decoding the metadata of nearly all records.
+        return ""
+    return str(record.metadata.get(NAMED_PATH, "")) if is_pointer_name(record.name) else ""
+
+
+def is_within(name: str, path: str) -> bool:
+    """Return whether an artifact is at a named path, or below it."""
+    return f"{name}/".startswith(f"{path}/")
