@@ -7,7 +7,6 @@ from ringgossip._base.signature import Signature
 from ringgossip.content import folders
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.markers import is_marker_file
 from ringgossip.content.order import position
 from ringgossip.content.pointers import taken_mark, target_of
 from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
@@ -42,6 +41,9 @@ class Content(NamedTuple):
         """Return the content of a file that holds `data`."""
         hashes = hash_stream(BytesIO(data), len(data), chunk_size)
         return cls(Manifest(len(data), chunk_size, hashes).root.hex(), len(data), chunk_size)
+
+
+_EMPTY_MODEL: Final = Content.of_bytes(b"", KINDS["models"].chunk_size).root
 
 
 class Entry(NamedTuple):
@@ -102,8 +104,8 @@ class Entry(NamedTuple):
 
     @property
     def is_marker(self) -> bool:
-        """Whether the path holds an empty file among models."""
-        return any(is_marker_file(self.key.kind, content.size) for content in self.contents[-1:])
+        """Whether the path holds an empty file among models. A link has no size, so its root decides."""
+        return self.key.kind == "models" and self.root == _EMPTY_MODEL
 
     def is_of(self, kind: str, name: str) -> bool:
         """Return whether this is the entry of a file or folder with this name, by any author."""
