@@ -1,6 +1,6 @@
 """Which folders are listed as one artifact, and which file completes each.
 
-Their names are released behaviour, so this table is frozen. The rules of a mirror know no other words.
+Their names are released behaviour, so this table is frozen.
 """
 
 import re

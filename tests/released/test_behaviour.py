@@ -1,0 +1,58 @@
+"""Settings give the folders that they gave with each recorded release, or `upgrades.md` says why not."""
+
+import json
+import shutil
+from dataclasses import fields
+from pathlib import Path
+
+import pytest
+import yaml
+
+from ringgossip.config.settings import DeliverRule, RetentionRule, ShareFolder
+from tests.released.behaviour.playing import SETUPS, Seen, play
+
+HERE = Path(__file__).parent
+RECORDED = {path.parent.name: json.loads(path.read_text()) for path in sorted(HERE.glob("*/behaviour.json"))}
+CORRECTIONS = yaml.safe_load((HERE / "behaviour/corrections.yaml").read_text())
+CORRECTED = json.loads((HERE / "behaviour/corrected.json").read_text())  # where no release was right
+UNRELEASED_KEYS: set[str] = set()  # Each gets a setup once a release can record it.
+
+
+def corrected_since(version: str) -> set[str]:
+    return {name for names in CORRECTIONS.get(version, {}).values() for name in names}
+
+
+def expected(name: str) -> Seen:
+    right = (RECORDED[version][name] for version in RECORDED if name not in corrected_since(version))
+    return next(right, None) or CORRECTED[name]
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.parametrize("name", SETUPS)
+def test_reader_sees_what_was_recorded(name: str, tmp_path: Path) -> None:
+    if name == "fetch" and not shutil.which("rsync"):
+        pytest.skip("rsync is not installed")
+    assert play(name, tmp_path) == expected(name)
+
+
+@pytest.mark.parametrize("version", RECORDED)
+def test_each_difference_from_a_release_is_a_listed_correction(version: str) -> None:
+    assert {name for name in SETUPS if RECORDED[version][name] != expected(name)} == corrected_since(version)
+
+
+@pytest.mark.parametrize("version", CORRECTIONS)
+def test_each_correction_has_its_row_in_the_upgrade_guide(version: str) -> None:
+    guide = (HERE.parents[1] / "ringgossip/docs/upgrades.md").read_text()
+    above, _, below = guide.partition(f"**From {version}")
+    to_read = above + below.partition("**From")[0]
+    assert below and [row for row in CORRECTIONS[version] if f"\n| {row}" not in to_read] == []
+
+
+@pytest.mark.parametrize(
+    ("block", "rule"), [("share", ShareFolder), ("deliver", DeliverRule), ("retention", RetentionRule)]
+)
+def test_setups_use_every_released_key(block: str, rule: type) -> None:
+    used = {key for setup in SETUPS.values() for entry in setup.get(block, ()) for key in entry}
+    keys = {field.name.removesuffix("_") for field in fields(rule)}
+    assert keys - used - {"kind", "folder"} == UNRELEASED_KEYS & keys
