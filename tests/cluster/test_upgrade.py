@@ -6,9 +6,10 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from cluster import Cluster, Node, each, everywhere, probe_rounds
 from games import large_games
-from releases import NEWEST, each_release, python_of
+from releases import ADMITTED, NEWEST, each_release, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.client import Artifact
@@ -36,10 +37,11 @@ def bodies(database: Path) -> list[bytes]:
         return [body for (body,) in games.execute("SELECT body FROM games")]
 
 
+@pytest.mark.parametrize("version", ADMITTED)
 def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
-    cluster: Cluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path, version: str
 ) -> None:
-    released = python_of(NEWEST)
+    released = python_of(version)
     old, new, other = (cluster.node(name) for name in ("old", "new", "other"))
     old.start(python=released)
     program = tmp_path / "with_replays.py"
@@ -47,7 +49,7 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     new.start(program=(str(program),))
     other.start(python=released)
     cluster.meet(old, new, other)
-    assert version_at(released) == NEWEST
+    assert version_at(released) == version
     # A fresh peer's first publish waits for one catalog comparison.
     (tmp_path / "first.pth").write_bytes(os.urandom(1000))
     assert new.client.publish("models", tmp_path / "first.pth", copies=2, timeout=TIMEOUT).copies == 2

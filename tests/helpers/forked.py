@@ -10,6 +10,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
@@ -29,6 +30,16 @@ _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
     [f"ringgossip.{name}" for name in ("cli.app", "cli.peer", "cli.event_text", "service.host")] + ["yaml"]
 )
+
+
+class EarlierDate:
+    """A replacement for `time.time`, as one of a process's constants."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+
+    def __call__(self) -> float:
+        return time.time_ns() / 1e9 - self._seconds
 
 
 class Forked:

@@ -14,8 +14,10 @@ VARIABLES = {
     "0.4.0": "RINGGOSSIP_RELEASED_0_4",
     "0.5.0": "RINGGOSSIP_RELEASED_0_5",
     "0.6.0": "RINGGOSSIP_RELEASED_0_6",
+    "0.7.0": "RINGGOSSIP_RELEASED_0_7",
 }
-NEWEST = list(VARIABLES)[-1]  # Only its peers share a cluster with ours.
+ADMITTED = ["0.6.0", "0.7.0"]  # Only their peers share a cluster with ours.
+NEWEST = ADMITTED[-1]
 
 each_release = pytest.mark.parametrize("version", list(VARIABLES))
 

@@ -136,3 +136,13 @@ def by_reading(path: Path) -> Any:
         games = each_game(path)
         return f"{len(games)} games, {digest(json.dumps(games).encode())}"
     return f"{len(content)} bytes, {digest(content)}"
+
+
+def write(folder: Path, names: Iterable[str], seed: int) -> dict[str, Any]:
+    """Write one save in place, with an empty `DONE`. Return its files as `by_reading` describes them."""
+    written = {}
+    for name in names:
+        (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(b"" if path.name == "DONE" else f"{seed} {name}".encode())
+        written[name] = by_reading(path)
+    return written

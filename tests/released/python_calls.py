@@ -100,6 +100,7 @@ def use_client(facts: Facts) -> None:
         assert Path(delivered.path) == Path.cwd() / "delivered/best.pth"
         models = facts.answer("connect.wait_for_all()", peer.wait_for_all("models", timeout=TIMEOUT))
         facts.uses("what to do with connect.wait_for_all()", models)
+        facts.answer("connect.expire(dry_run=True)", peer.expire(Path("mirrored").resolve(), dry_run=True))
         facts.answer("connect.expire()", peer.expire(Path("mirrored").resolve()))
         events = peer.listen(timeout=TIMEOUT)
         peer.sync("games", ["a"])

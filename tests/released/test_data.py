@@ -7,6 +7,7 @@ import hashlib
 import json
 import shutil
 import struct
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,9 @@ from contents import (
     play,
     save,
     select,
+    write,
 )
+from forked import EarlierDate
 from sandbox import HOST, Sandbox, becomes, get
 from stored import Stored, like
 from waiting import TIMEOUT, until
@@ -681,3 +684,98 @@ def continue_0_6_mirror(old: Stored) -> None:
     assert by_reading(delivered / "notes.txt") == before["notes.txt"]
     for name in ("checkpoint-200", "checkpoint-300"):
         assert by_reading(delivered / name / "eval.json") == before[name]["eval.json"]
+
+
+# --- 0.7.0 ----------------------------------------------------------------------------------------
+
+
+def start_0_7(old: Stored, node: str, **options: Any) -> Any:
+    """Like `start_0_5`."""
+    home = old.root / node
+    models, games, join = f"models={home}/models", f"games={home}/games", ["join", f"@{home}/join.token"]
+    words = {
+        "trainer": ["start", "--mirror", models, "--exclude", "wandb", "--deliver", games],
+        "player": [*join, "--deliver", models, "--share", games],
+        "new": [*join, "--deliver", models, "--deliver", games],
+        "rank-0": ["peer", "--mirror", models, "--deliver", models, "--share", games],
+        "spare": ["peer", "--mirror", models, "--deliver", models],
+        "heir": ["peer", "--deliver", models, "--deliver", games],
+    }
+    if (old.data(node) / "index.db").exists():
+        old.remember(node)
+    return old.start(node, *words[node], RINGGOSSIP_DRAIN_SECONDS="0", **options)
+
+
+def test_0_7_previous_save_can_be_rolled_back_within_its_week(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.7.0", by_reading)
+    an_hour_later = {"time.time": EarlierDate(time.time() - old.expected["stopped_at"] - 3600)}
+    start_0_7(old, "player", constants=an_hour_later, RINGGOSSIP_SEEDS=sandbox.silent_address())
+    models = old.expected["models"]
+    for name in ("tuned.pt", "best-0.9/model.pt", "step-3/DONE", "actor/weights.pt"):
+        assert by_reading(old.wait("player", "models", name)) == models[name][0]
+    delivers(old, "player/models", old.expected["folders"]["player/models"])
+
+    previous = old.ask("player", "versions", "models", "actor/weights.pt")["versions"][1]["sequence"]
+    old.ask("player", "rollback", "models", "actor/weights.pt", "--to", previous, "--save", "--copies", 0)
+    overwritten = {name: contents[1] for name, contents in models.items() if len(contents) > 1}
+    assert overwritten.keys() == {"actor/weights.pt", "latest"}
+    delivers(old, "player/models", overwritten)
+    for name, newest in old.expected["folders"]["player/models"][
+        "experts"
+    ].items():  # No record names them all.
+        path = old.root / "player/models/experts" / name
+        until(lambda path=path, newest=newest: by_reading(path) not in (newest, "gone"), f"{name} to go back")
+
+
+def test_0_7_mirror_with_a_cut_save_markers_and_rotated_games(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.7.0", by_reading)
+    folders, player = old.expected["folders"], old.expected["names"]["player"]
+    seed = start_0_7(old, "trainer")["address"]
+    for name, content in folders["player/games"].items():
+        assert by_reading(old.wait("trainer", "games", name, "--origin", player)) == content
+
+    assert start_0_7(old, "player", RINGGOSSIP_SEEDS=seed)["name"] == player
+    start_0_7(old, "new", RINGGOSSIP_SEEDS=seed)
+    delivers(old, "new/games", folders["trainer/games"])
+    delivers(
+        old, "new/models", folders["trainer/models"] | dict.fromkeys(("step-1", "step-4", "wandb"), "gone")
+    )
+    for folder in ("trainer/models", "player/links", "player/inbox", "player/games"):
+        assert by_reading(old.root / folder) == folders[folder]
+
+    step = [name.replace("-3/", "-4/") for name in old.expected["models"] if "-3/" in name]
+    overwritten = ["actor/weights.pt", "critic/weights.pt", "latest"]
+    overwritten += (f"experts/{name}" for name in folders["trainer/models"]["experts"])
+    saved = write(old.root / "trainer/models", [*step, "base.pt", "tuned.pt", *overwritten], seed=4)
+    append(games := old.root / "player/games/results.log", [104])
+    delivers(old, "player/models", saved | like(folders["player/models"], ["tuned.pt"]))  # The reader's own.
+    for folder in ("links", "inbox"):
+        old.arrives(f"player/{folder}/base.pt", saved["base.pt"])
+    old.arrives(f"trainer/games/{player}/results.log", games)
+
+
+def test_0_7_job_on_two_machines_resumes_from_its_last_whole_step(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.7.0", by_reading)
+    folders = old.expected["folders"]
+    whole = like(folders["rank-0/models"], ["global_step2"]) | {
+        "global_step1": "gone",
+        "global_step3": "gone",
+    }
+    start_0_7(old, "heir")  # It has only the bucket.
+    delivers(old, "heir/games/rank-0", folders["rank-0/games"])
+    delivers(old, "heir/models", whole)
+    sandbox.stop("heir")
+
+    start_0_7(old, "spare", RINGGOSSIP_SEEDS=start_0_7(old, "rank-0")["address"])
+    delivers(old, "spare/models", whole)
+    assert by_reading(old.root / "rank-0/models") == folders["rank-0/models"]
+    for node in ("rank-0", "spare"):
+        old.ask(node, "wait", "models", "--all", "--delivered", "--set-aside", "--timeout", TIMEOUT)
+        delivers(old, f"{node}/models", whole)
+        old.arrives(f"{node}/models/latest", f"12 bytes, {digest(b'global_step2')}")
+
+    of_rank_0 = [f"global_step3/{name}" for name in folders["rank-0/models"]["global_step3"]]
+    saved = write(old.root / "rank-0/models", [*of_rank_0, "latest"], seed=1)
+    saved |= write(old.root / "spare/models", ["global_step3/rank_1_optim_states.pt"], seed=1)
+    for node in ("rank-0", "spare"):
+        delivers(old, f"{node}/models", saved)

@@ -196,6 +196,7 @@ class Tour:
             self.run("publish", "models", save(self.root / "twice.pth", model(seed)), *flags.split())
         assert self.ask("versions models twice.pth")["versions"]
         self.ask("rollback models twice.pth --to 2 --timeout", TIMEOUT)
+        self.ask("rollback models twice.pth --to 2 --save --timeout", TIMEOUT, subject="rollback --save")
         for command in ("pin", "unpin", "withdraw"):
             self.ask(command, "models/a/twice.pth")
         self.ask("offload models --copies 1 --timeout", TIMEOUT, save(self.root / "done.pth", model(4)))
@@ -208,9 +209,13 @@ class Tour:
     def mirroring(self) -> None:
         """A deleted name without a successor is held back until `expire`."""
         file = save(self.root / "mirrored/step-1.pth", model(6))
+        (self.root / "mirrored/best-0.9").mkdir()
+        save(self.root / "mirrored/best-0.9/model.pt", model(7))
+        self.ask("wait models best-0.9/model.pt --timeout", TIMEOUT, subject="wait for a file in a folder")
         self.run("wait", "models", file.name, "--timeout", TIMEOUT)
         file.unlink()
         until(lambda: "mirror_holds_back" in [problem["code"] for problem in self.json("status")["problems"]])
+        assert self.ask("expire mirrored --dry-run", subject="expire --dry-run")["would_expire"]
         assert self.ask("expire mirrored")["expired"]
 
     def delivering(self) -> None:
@@ -290,6 +295,25 @@ class Tour:
         self.ask("retire retire.order")
         self.ask("rotate-keys key.order")
 
+    def first_machine(self) -> None:
+        """In a cluster that `start` has founded, no command needs the folder of the authority."""
+        ask = partial(self.ask, RINGGOSSIP_DATA=str(self.root / "e"))
+        (self.root / "e.yaml").write_text(json.dumps({"disk": {"min_free_bytes": 0, "floor_bytes": 0}}))
+        ask("config check --config e.yaml", subject="config check before the first start")
+        words = f"start --config e.yaml --data e --listen {HOST}:0 --mirror models=e-out".split()
+        self.facts.answer("start --json", self.sandbox.start("e", *words, constants=FOUNDER))
+        ask("token", subject="token alone")
+        for line in (
+            "token --names lab-* --may all -o lab.token",
+            "extend @lab.token --expires 60d",
+            "revoke @lab.token",
+            "enroll --node f -o f-credentials",
+            "retire --node f",
+            "rotate-keys",
+        ):
+            ask(line, subject=f"{line.split()[0]} without DIR")
+        ask("stop")
+
     def collecting_a_table(self) -> None:
         change(self.root / "elo.db", "CREATE TABLE matches(id TEXT PRIMARY KEY, board TEXT)")
         change(self.root / "elo.db", "INSERT INTO matches VALUES('m-1', 'hex8')")
@@ -319,6 +343,7 @@ def test_answers_of_commands_pages_and_python_calls(sandbox: Sandbox) -> None:
     tour.facts.lost |= json.loads(run_program(sandbox, "python_calls.py", other))
     tour.monitoring()
     tour.collecting_a_table()
+    tour.first_machine()
     assert tour.facts.losses() == {}
     unchecked = tour.facts.recorded.keys() - tour.facts.lost.keys()
     assert [subject for subject in unchecked if not subject.startswith(("ringgossip", *CONFIGURATIONS))] == []
