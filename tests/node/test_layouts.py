@@ -308,3 +308,23 @@ async def test_link_replaces_a_folder_once_its_single_files_are_withdrawn(run: R
 async def test_pattern_for_files_delivers_a_folder_that_is_named_after_a_score(start: Start, a, b) -> None:
     await save(a, "models/best-0.9/model.pt", "models/checkpoint-1/optimizer.pt")
     assert tree(b) == ["models/best-0.9/model.pt"]
+
+
+@on(a=MIRROR, b={"deliver": [MODELS | {"match": "*.pt"}], "want": []})
+async def test_wait_for_all_fetches_scored_folders_to_see_which_match(start: Start, a, b) -> None:
+    await b.stop()
+    await save(a, "models/best-0.9/model.pt", "models/best-0.8/model.onnx")
+    await start(b)
+    assert [found.name for found in await b.peer.wait_for_all("models")] == ["best-0.9/"]
+
+
+@on_peers(retention=[MODELS | {"match": "step-*", "newest": 1}])
+async def test_latest_keeps_its_checkpoint_and_its_version_across_a_restart(run: Run) -> None:
+    await run.save("step-1", rest=0)
+    await write(run, "latest", b"./step-1\n")
+    await run.a.stop()
+    await restart(run)
+    await run.save("step-2")
+    await run.save("step-3")
+    assert files(run) == {"latest", "step-1", "step-3"}
+    assert (await run.b.peer.wait_for("models", "latest")).sequence == 1

@@ -821,6 +821,19 @@ def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned(is_author: bool
     assert list(filter(bucket.has, records)) == records[-1:]
 
 
+def test_marker_replaces_no_checkpoint_in_the_bucket() -> None:
+    rules = RuleSettings(
+        bucket=replace(KEYS, prune=True), retention=(RetentionRule(kind="models", newest=1),)
+    )
+    world = started(PeerSpec("a", rules=rules), spec("b"))
+    first, bucket = publish(world, 0, "models", "1.pt"), bucket_of(world)
+    marker = publish(world, 0, "models", "2.started", size=0)
+    bucket.bytes_per_second = MB / 200
+    second = publish(world, 0, "models", "2.pt", wait=100.0)
+    assert core(world, 0).query.is_unlisted(first.key) and bucket.has(marker) and not bucket.has(second)
+    assert not any(key.endswith(".withdrawn") for key in bucket.objects)
+
+
 @pytest.mark.slow
 def test_older_best_checkpoint_of_a_mirror_replaces_nothing_in_the_bucket() -> None:
     world = started(spec("a", replace(KEYS, prune=True)), spec("b"))

@@ -202,6 +202,15 @@ def test_expiry_by_count_uncovers_no_earlier_author_and_hides_no_later_one():
     assert request(world, READER, WaitRequest("models", "c3")).record.origin == "old"
 
 
+def test_marker_does_not_replace_the_last_checkpoint_of_a_slow_node():
+    slow = PeerSpec("r", rules=TAKES, down=400 * KB)
+    world = world_of(PeerSpec("old", rules=rule(1)), PeerSpec("fast", rules=TAKES), slow)
+    for name, size in (("c1", 100 * KB), ("c2.started", 0), ("c2", 40_000 * KB)):
+        world.publish(OLD, "models", name, size=size)
+        world.run(20.0)
+    assert (listed(world), held(world)) == (["old/c2", "old/c2.started"], ["old/c1", "old/c2.started"])
+
+
 def test_slow_node_finishes_and_keeps_one_checkpoint_until_gc_is_forced():
     world = world_of(
         PeerSpec("old", rules=rule(1)),

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 from stores import publish, read_all
 
 from ringgossip.content.descent import Descent, descent
-from ringgossip.content.kinds.jsonl import count_games, is_start_of_any, why_not_database
+from ringgossip.content.kinds.jsonl import count_games, is_start_of_any, is_whole_value, why_not_database
 from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Record
 from ringgossip.errors import ArtifactRefused, OperationFailed, SnapshotPostponed
 from ringgossip.storage.files.openers import has_leases
@@ -282,3 +283,23 @@ def test_file_without_a_game_is_refused_under_another_name(author: Author, data:
     author.append(data)
     with pytest.raises(ArtifactRefused, match=reason):
         author.publish()
+
+
+@pytest.mark.parametrize("value", [float("nan"), float("-inf"), "\ud800}", "\\udo", "😀]", [[], {}], 10**30])
+def test_last_line_is_whole_only_with_its_last_byte(value: object) -> None:
+    line = json.dumps({"game": [value]}).encode()
+    assert [end for end in range(len(line) + 1) if is_whole_value(line[:end])] == [len(line)]
+
+
+def test_long_last_line_is_checked_without_building_its_objects() -> None:
+    line = b"[" + b"[1, 2], " * 200_000 + b"NaN]"
+    tracemalloc.start()
+    try:
+        assert is_whole_value(line)
+        assert tracemalloc.get_traced_memory()[1] < 3 * len(line)
+    finally:
+        tracemalloc.stop()
+
+
+def test_endlessly_nested_last_line_waits_for_its_newline() -> None:
+    assert not is_whole_value(b"[" * 10**6 + b"]")
