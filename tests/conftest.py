@@ -79,7 +79,7 @@ def pytest_collection_modifyitems(
     """
     is_linux = hasattr(os, "posix_fadvise")  # `tests/portable` removes it, to emulate another system.
     for item in items:
-        if item.path.parent in _SLOW_FOLDERS:
+        if item.path.parent in _SLOW_FOLDERS or item.get_closest_marker("release"):
             item.add_marker(pytest.mark.slow)
         if not is_linux and item.get_closest_marker("linux"):
             item.add_marker(pytest.mark.skip(reason="only Linux can do this"))
