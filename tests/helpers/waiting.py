@@ -17,9 +17,13 @@ _T = TypeVar("_T")
 
 
 def _pauses() -> Iterator[float]:
-    """Yield the pauses between polls: short at first, so that a brief state is not missed."""
+    """Yield the pauses between polls: short at first, so that a brief state is not missed.
+
+    Then longer: most conditions ask a peer, and would take the CPU time that it needs to fulfil them.
+    """
     yield from (0.001, 0.002, 0.004, 0.008)
-    yield from itertools.repeat(0.02)
+    yield from itertools.repeat(0.02, 10)
+    yield from itertools.repeat(0.1)
 
 
 def until(condition: Callable[[], _T], what: str = "the condition") -> _T:
