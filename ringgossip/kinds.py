@@ -28,6 +28,7 @@ from ringgossip.strategies import PLANS
 # The kinds that every release knows. The wire format refers to them by index, so the order is fixed.
 FIRST_KINDS: Final = ("games", "models", "npz")
 MAX_KINDS: Final = 16  # the number that fits in a member's node metadata
+MAX_VERSIONS: Final = 1000  # the most versions of one artifact that its author can ask holders to keep
 
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 

@@ -8,6 +8,8 @@ task, thread or global randomness. Every import counts, including those in funct
 import ast
 import inspect
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -239,6 +241,13 @@ def test_pure_packages_import_no_io_clock_or_randomness() -> None:
 @pytest.mark.slow
 def test_other_packages_use_only_inputs_and_queries_of_the_core() -> None:
     assert [line for module in MODULES for line in reach_ins(module)] == []
+
+
+def test_snapshot_helper_imports_neither_certificates_nor_settings() -> None:
+    """Each player runs that process, and they would double the time of its start."""
+    code = "import sys, ringgossip.storage.snapshots.process; print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {"sqlite3", "cryptography", "ringgossip.config"}.intersection(imported) == {"sqlite3"}
 
 
 def test_no_query_is_an_input_in_disguise() -> None:

@@ -42,7 +42,7 @@ from ringgossip.config.wants import FILTERS, WANTS, split_wants
 from ringgossip.errors import UsageError
 from ringgossip.filters import Filter, Globs, fits, may_fit_inside
 from ringgossip.identity import Address, check_cluster_name
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import KINDS, MAX_VERSIONS
 from ringgossip.strategies import PLANS, strategy_words
 
 DEFAULT_COPIES = 3
@@ -61,7 +61,6 @@ MAX_STREAMS_PER_PEER = 64
 Rates = tuple[tuple[str, float], ...]
 
 MAX_PATIENCE = 60.0
-MAX_VERSIONS = 1000  # the most versions of one artifact that its author can ask holders to keep
 MAX_LIFETIME = 100 * 366 * 86400
 
 EXCLUSIONS = map_of(NODE, KIND_LIST, "{gpu-7: all, gpu-8: [games]}")

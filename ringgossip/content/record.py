@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 
 from ringgossip._base.frozen import frozen
-from ringgossip.config.settings import MAX_VERSIONS
 from ringgossip.content.chunks import (
     HASH_BYTES,
     MAX_CHUNKS,
@@ -42,7 +41,7 @@ from ringgossip.content.chunks import (
 from ringgossip.content.manifest import root_hash
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, PeerId, check_node_name
-from ringgossip.kinds import KINDS, is_kind_name
+from ringgossip.kinds import KINDS, MAX_VERSIONS, is_kind_name
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate

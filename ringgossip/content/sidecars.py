@@ -16,10 +16,11 @@ import zipfile
 from collections.abc import Mapping
 from typing import Final
 
-from ringgossip.config.settings import MAX_SIDECARS, MAX_VERSIONS, SIDECAR_SUFFIX
+from ringgossip.config.settings import MAX_SIDECARS, SIDECAR_SUFFIX
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.errors import ArtifactRefused
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
+from ringgossip.kinds import MAX_VERSIONS
 
 MAX_BUNDLE_BYTES: Final = 16 * 2**20  # A bundle is packed and unpacked in memory.
 CHECKSUMS: Final = (".md5", ".sha1", ".sha256", ".sha512")

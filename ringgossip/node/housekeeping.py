@@ -21,6 +21,7 @@ from pathlib import Path
 
 import trio
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import is_file
 from ringgossip._base.text import names_text
 from ringgossip.config import PeerConfig
@@ -36,7 +37,6 @@ from ringgossip.node.monitoring.membership_problems import TOKEN_WARNING
 from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Effect, Tell
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.changed_replicas import Verdict
 from ringgossip.storage.store import Store

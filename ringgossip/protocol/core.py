@@ -63,6 +63,7 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, get_args
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.frozen import frozen
 from ringgossip.content.archive import ArchiveStore, Entry
 from ringgossip.content.chunks import HASH_BYTES
@@ -72,7 +73,6 @@ from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.events import Event
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.bucket.jobs import Job
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.strategies import NEVER as NEVER
 from ringgossip.wire.messages import Message

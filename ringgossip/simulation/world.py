@@ -19,6 +19,7 @@ from random import Random
 from struct import Struct
 from typing import Any
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar, unpack_record
@@ -30,7 +31,6 @@ from ringgossip.protocol.core import Choose, Draft, Published, PublishRefused
 from ringgossip.protocol.membership.member_table import STATE_NAMES
 from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberFacts, our_abilities, read_meta
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.simulation.checks.invariants import Changes, Checks, data_problems, view_problems
 from ringgossip.simulation.disk import Disk

@@ -15,12 +15,13 @@ from threading import Lock, RLock
 from typing import IO, Final
 
 from ringgossip._base import disks
+from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import exists, is_dir
 from ringgossip._base.processes import close_in_children
 from ringgossip.config.settings import DiskRules
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.protocol.policy.eligibility import DiskUse, disk_stops
+from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.storage.files.disk import NoRoom, disk_use, free_bytes, store_error, sync_folder
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.index.connection import is_index

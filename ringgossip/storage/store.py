@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.disks import threshold
 from ringgossip._base.paths import exists, is_file
 from ringgossip.config.settings import DiskRules
@@ -30,7 +31,6 @@ from ringgossip.folders.sharing.reading import AS_IT_IS, Reading
 from ringgossip.folders.sharing.settling import PublishedFile
 from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage.files.disk import (
     ChunkChanged,
     ChunkMissing,

@@ -15,11 +15,12 @@ import pytest
 from cluster import Cluster, Node, probe_rounds
 from waiting import TIMEOUT, until
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.cli.demo.data import add_games, create_games_db, write_checkpoint, write_npz
 from ringgossip.client import Artifact
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
-from ringgossip.protocol.policy.eligibility import Candidate, DiskUse
+from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import Census
 
 MB = 1_000_000

@@ -2,9 +2,10 @@
 
 from typing import Any
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import PeerId
-from ringgossip.protocol.policy.eligibility import Candidate, DiskUse
+from ringgossip.protocol.policy.eligibility import Candidate
 
 GB = 10**9
 

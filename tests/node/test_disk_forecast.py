@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules
 from ringgossip.node.monitoring.disk_forecast import DiskForecast
-from ringgossip.protocol.policy.eligibility import DiskUse
 
 GB = 10**9
 RULES = DiskRules(stop_percent=70, min_free_bytes=100 * GB)  # On 1000 GB, the limit is at 900.

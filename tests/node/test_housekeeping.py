@@ -10,6 +10,7 @@ from facts import says
 from peer_configs import config as config
 from waiting import TIMEOUT, until_async
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Scrub
 from ringgossip.errors import CredentialsError
 from ringgossip.events import CertificateExpires, Event, ReceivingChanged, StorageTrouble
@@ -19,7 +20,6 @@ from ringgossip.identity.tokens import join, make_token
 from ringgossip.node import housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
-from ringgossip.protocol.policy.eligibility import DiskUse
 
 pytestmark = pytest.mark.trio
 

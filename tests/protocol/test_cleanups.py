@@ -2,8 +2,8 @@
 
 import pytest
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.protocol.core import Cause, RemoveCopy
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.replicas import cleanups, extraction
 from ringgossip.protocol.replicas.guard import Unmet
 from ringgossip.protocol.routine.announcing import only_content_changed

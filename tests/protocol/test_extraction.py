@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.content.record import Life
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.core import Cause, Persist
 from ringgossip.protocol.membership.absences import why_spared
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.replicas import extraction
 from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.replica_map import entry_of

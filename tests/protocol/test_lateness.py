@@ -3,10 +3,10 @@
 import pytest
 from cores import core
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Bandwidth
 from ringgossip.filters import Filter
 from ringgossip.protocol.lateness import Lateness, Timeline
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World

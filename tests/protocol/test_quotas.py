@@ -7,10 +7,10 @@ import pytest
 from cores import KB, ask, core, rows, sync, told, world_of
 
 import ringgossip
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Quota
 from ringgossip.content.record import ArtifactKey, Life
 from ringgossip.events import TransferStalled
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.quotas import Account
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec

@@ -7,6 +7,7 @@ import pytest
 from artifacts import CLUSTER, Origin, manifest_of, peer
 from cores import ask, rules_of, wanting_of
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ReceivingChanged
@@ -15,7 +16,6 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, WantChanged
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.weights import rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.simulation.world import PeerSpec, World

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from cores import KB, core, drain, publish_with, request, world_of
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Keep, Quota, RetentionRule
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import Life
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.replicas.undo import WEEK
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings

@@ -3,11 +3,11 @@
 import pytest
 from cores import act, core, holders, publish_with, request, told, world_of
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.events import ArtifactEvicted
 from ringgossip.filters import Filter
 from ringgossip.protocol.core import Cause, RemoveCopy
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings

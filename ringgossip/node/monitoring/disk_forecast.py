@@ -9,12 +9,13 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.text import bytes_text, estimate_text
 from ringgossip.config.settings import DiskRules
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.policy.eligibility import DiskUse, disk_stops
+from ringgossip.protocol.policy.eligibility import disk_stops
 
 INTERVAL: Final = 60.0
 HORIZON: Final = 3 * 86400.0

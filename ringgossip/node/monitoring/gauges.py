@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 import trio
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
 from ringgossip.problems import HEALTHY
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.results import Health
 
 

@@ -7,6 +7,7 @@ an event.
 
 from collections.abc import Callable, Iterable, Mapping
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, PeerMisbehaved, UsageError
@@ -53,7 +54,6 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.peer.schedule import ALL, TRANSFERS
 from ringgossip.protocol.peer.verbs.table import TASKS
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.replicas.extraction import ExtractJob
 from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings

@@ -4,6 +4,7 @@ A query moves no deadline and causes no effect, and its caller must not modify t
 state machine's own method, which has the signature and the documentation; adding one takes one line.
 """
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
@@ -19,7 +20,6 @@ from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import offload
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import Heard
 from ringgossip.protocol.replicas.copies import Purpose, are_enough

@@ -14,6 +14,7 @@ An eligible peer does not necessarily want the data: see `wanting`.
 from collections.abc import Iterable, Mapping
 from dataclasses import field
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import bytes_text
 from ringgossip.config.settings import DiskRules
@@ -21,19 +22,6 @@ from ringgossip.filters import Filter
 from ringgossip.identity import PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
-
-
-@frozen
-class DiskUse:
-    """Disk usage in bytes. `free` is the space available to an unprivileged user, as in `df`."""
-
-    used: int
-    free: int
-
-    @property
-    def share(self) -> float:
-        """The used fraction, from 0 to 1."""
-        return self.used / (self.used + self.free) if self.used + self.free else 1.0
 
 
 @frozen

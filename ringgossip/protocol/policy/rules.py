@@ -15,6 +15,7 @@ small batches.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import PRIORITIES, Limit, peer_limit, provider_of
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
@@ -38,7 +39,6 @@ from ringgossip.protocol.policy.eligibility import (
     CODES,
     YES,
     Candidate,
-    DiskUse,
     No,
     Verdict,
     disk_blocks,

@@ -18,6 +18,7 @@ repaired and handed over, and outlast the week.
 from collections.abc import Iterator
 from typing import Final
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.markers import is_marker
 from ringgossip.content.order import position
 from ringgossip.content.record import ArtifactKey, Record
@@ -27,7 +28,7 @@ from ringgossip.events import ArtifactSetAside
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, Tell
-from ringgossip.protocol.policy.eligibility import DiskUse, disk_stops
+from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 

@@ -14,13 +14,13 @@ from pydantic import Field, PlainValidator, ValidationInfo, model_validator
 
 from ringgossip import events
 from ringgossip.config.checks import SIZES, did_you_mean, text, truth, unquoted
-from ringgossip.config.settings import MAX_LIFETIME, MAX_VERSIONS, PRIORITIES, ROLES
+from ringgossip.config.settings import MAX_LIFETIME, PRIORITIES, ROLES
 from ringgossip.config.values import one_of
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import Scalar
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.events import SIGNALS
-from ringgossip.kinds import KINDS, normalise_kind
+from ringgossip.kinds import KINDS, MAX_VERSIONS, normalise_kind
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import (

@@ -6,10 +6,10 @@ from random import Random
 from statistics import median
 from typing import Any
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.events import TrainingCompleted, TrainingStarted, signal
 from ringgossip.protocol.core import Reserve
-from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import SyncReport, SyncRequest
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node

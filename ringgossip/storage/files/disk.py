@@ -18,12 +18,12 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from ringgossip._base import disks
 from ringgossip._base.descriptors import open_fd
+from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.durable import sync_data as sync_data
 from ringgossip._base.durable import sync_file
 from ringgossip._base.signature import SIGNATURE_BYTES as SIGNATURE_BYTES
 from ringgossip._base.signature import Signature as Signature
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.protocol.policy.eligibility import DiskUse
 
 _FICLONE: Final = 0x40049409
 # Errors from `copy_file_range` across file systems, or where it is not supported.
