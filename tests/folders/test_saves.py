@@ -58,6 +58,13 @@ def test_files_leave_as_the_script_says(script):
     assert ScriptedMirror().play(script) == script
 
 
+@pytest.mark.parametrize(("following", "save"), [("a3 b3", "a3 b3"), ("best", "a2 b2 best")])
+def test_files_right_after_a_save_continue_it_unless_they_are_a_whole_one(following, save):
+    mirror = ScriptedMirror()
+    mirror.play(f"a1 b1 8 a2 b2 1 {following} 1")
+    assert list(mirror.saves.current.files) == save.split()
+
+
 def test_heartbeat_holds_up_no_save_and_still_travels():
     mirror = ScriptedMirror()
     mirror.play(HEARTBEAT * 14 + "a b " + HEARTBEAT * 8 + "a " + HEARTBEAT * 3 + "b " + HEARTBEAT)

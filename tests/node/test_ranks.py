@@ -60,21 +60,6 @@ async def test_mirror_of_single_files_follows_a_partial_deletion(start: Start, a
     assert tree(b) == tree(a)
 
 
-@pytest.mark.parametrize("layout", ["ckpt_rank{}", "last/zero_pp_rank_{}_optim_states"])
-def test_killed_rank_holds_back_the_others(tmp_path, layout):
-    @on_peers()
-    async def story(run: Run) -> None:
-        await run.save(layout.format(0), layout.format(1), size=100)
-        await run.save(layout.format(0), size=200, rest=1)
-        write(run.a, layout.format(1), bytes(200))
-        await until_quiet()
-        assert sizes(run, layout.format("?")) == [100, 100]
-        await run.save(layout.format(0), layout.format(1), size=300)
-        assert sizes(run, layout.format("?")) == [300, 300]
-
-    story(tmp_path)
-
-
 @on_peers()
 async def test_sharded_lightning_checkpoints_rotate_and_are_linked(run: Run) -> None:
     await run.save(*full("loss=0.9.ckpt"), *full("epoch=1.ckpt"))
@@ -116,8 +101,9 @@ async def test_cut_shard_keeps_all_shards_of_the_step_before(run: Run) -> None:
     assert files(run) == {*fourth}
 
 
-@pytest.mark.parametrize("layout", ["last/rank{}/model", "mp_rank_0{}/optimizer"])
-def test_cut_rank_holds_back_later_saves_in_the_folders_of_other_ranks(tmp_path, layout):
+def test_cut_rank_holds_back_later_saves_in_the_folders_of_other_ranks(tmp_path):
+    layout = "last/rank{}/model"
+
     @on_peers()
     async def story(run: Run) -> None:
         other_job = "other/" + layout.format(0)

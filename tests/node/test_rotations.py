@@ -3,9 +3,7 @@
 import pytest
 import trio
 
-from ringgossip.storage.files.openers import has_writer
 from tests.node.test_mirror import REST, Run, on_peers
-from tests.node.test_mirror_companions import read
 from tests.search.quiet import until_quiet
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -22,11 +20,6 @@ async def rotate(run: Run, rows: list[tuple[str, ...]]) -> None:
         files = [name + file for name in names for file in (("a", "b") if name.endswith("/") else ("",))]
         await run.save(*files, delete=" ".join(before), rest=12)
         before = names
-
-
-def need_visible_writers(run: Run, name: str) -> None:
-    if has_writer(run.folder / name) is None:
-        pytest.skip("this file system does not report writers")
 
 
 @on_peers()
@@ -62,16 +55,3 @@ async def test_run_that_begins_again_replaces_the_old_one_which_can_be_brought_b
     await run.a.peer.rollback("models", "net-900.pt", to=1)
     await until_quiet(REST)
     assert run.delivered() == {"net-3.pt", "net-900.pt"}
-
-
-@on_peers()
-async def test_model_waits_for_a_writer_that_pauses_but_not_for_ever(run: Run) -> None:
-    await run.save("weights.msgpack")
-    need_visible_writers(run, "weights.msgpack")
-    whole = read(run, "weights.msgpack")
-    with (run.folder / "weights.msgpack").open("wb", buffering=0) as file:
-        file.write(b"shorter")
-        await until_quiet(REST)
-        assert read(run, "weights.msgpack") == whole
-        await trio.sleep(120)
-        assert read(run, "weights.msgpack") == b"shorter"

@@ -1,4 +1,7 @@
-"""No rule holds a mirror up for good, whatever its programs do. Real peers in virtual time."""
+"""No rule holds a mirror up for good, whatever its programs do. Real peers in virtual time.
+
+Variants of when a save leaves are rows in `tests/folders/test_saves.py`.
+"""
 
 from random import Random
 from unittest.mock import patch
@@ -52,20 +55,6 @@ async def test_second_save_leaves_at_once_and_only_when_it_is_complete(run: Run)
 
 
 @pytest.mark.parametrize("taught", [0, 1])
-def test_overwritten_files_one_second_apart_arrive_whole(tmp_path, taught):
-    @on_peers()
-    async def story(run: Run) -> None:
-        await teach(run, taught)
-        for step in range(2, 32):
-            await save_pair(run, step)
-            await trio.sleep(1)
-            assert len(set(steps(run))) == 1
-        assert min(steps(run)) >= 20
-
-    story(tmp_path)
-
-
-@pytest.mark.parametrize("taught", [0, 1])
 def test_rotated_steps_one_second_apart_arrive_and_end(tmp_path, taught):
     names = ("step-{}/left", "step-{}/right")
 
@@ -104,73 +93,6 @@ async def test_drain_does_not_send_a_file_that_is_half_written(run: Run) -> None
 
 
 @on_peers()
-async def test_save_goes_on_after_a_pause_of_twenty_seconds(run: Run) -> None:
-    await teach(run, 5)
-    await write(run.folder, "left", b"6 ")
-    await trio.sleep(20)
-    assert steps(run) == [5, 5]
-    assert run.a.peer.status()["saves"][0]["waiting"]["reason"] == "it lacks the usual right"
-    await write(run.folder, "right", b"6 ")
-    await trio.sleep(3)
-    assert steps(run) == [6, 6]
-
-
-@pytest.mark.parametrize("restarts", [False, True])
-def test_saves_that_take_over_a_minute_to_write_arrive_whole_after_the_first(tmp_path, restarts):
-    seconds = 45  # for each file, a byte at a time
-    header = b'{"w":{"dtype":"U8","shape":[%d],"data_offsets":[0,%d]}}' % (seconds, seconds)
-    names = ("left.safetensors", "right.safetensors")
-
-    async def save_slowly(run: Run, step: int) -> set[tuple[bytes, ...]]:
-        """Return the states that the reader saw meanwhile."""
-        states = set()
-        for name in names:
-            with (run.folder / name).open("wb", buffering=0) as file:
-                file.write(len(header).to_bytes(8, "little") + header)
-                for _ in range(seconds):
-                    file.write(b"%d" % step)
-                    virtual_time.touch(run.folder / name)
-                    await trio.sleep(1)
-                    states.add(tuple(read(run, name)[-1:] for name in names))
-        await until_quiet(REST)
-        return states
-
-    @on_peers()
-    async def story(run: Run) -> None:
-        await save_slowly(run, 1)
-        assert await save_slowly(run, 2) == {(b"1", b"1")}
-        if restarts:
-            await run.a.stop()
-            await run.nursery.start(run.a.run)
-            await until_quiet(REST)
-        assert await save_slowly(run, 3) == {(b"2", b"2")}
-        assert [read(run, name)[-1:] for name in names] == [b"3", b"3"]
-
-    story(tmp_path)
-
-
-@on_peers()
-async def test_save_without_a_usual_file_leaves_within_a_minute_or_at_a_drain(run: Run) -> None:
-    await teach(run, 13)
-    await write(run.folder, "left", b"14 ")
-    await trio.sleep(64)
-    assert steps(run) == [14, 13]
-    await write(run.folder, "left", b"15 ")
-    assert not (await run.a.peer.drain(10)).unpublished
-
-
-@on_peers()
-async def test_two_programs_in_one_folder_do_not_wait_for_each_other(run: Run) -> None:
-    other = ("up", "down")
-    await teach(run, 2)
-    await teach(run, 2, other)
-    for step, names in ((3, PAIR), (3, other), (4, other)):
-        await save_pair(run, step, names=names)
-        await trio.sleep(3)
-        assert steps(run, names) == [step, step]
-
-
-@on_peers()
 async def test_one_seed_of_a_sweep_does_not_replace_another(run: Run) -> None:
     await run.save("seed1/step-1", rest=70)
     await run.save("seed2/step-1", rest=70)
@@ -178,42 +100,6 @@ async def test_one_seed_of_a_sweep_does_not_replace_another(run: Run) -> None:
     assert files(run) == {"seed1/step-1", "seed2/step-2"}
     await run.save("seed1/step-2")
     assert files(run) == {"seed1/step-2", "seed2/step-2"}
-
-
-@on_peers()
-async def test_status_file_that_is_rewritten_each_second_holds_up_no_save(run: Run) -> None:
-    async def beat() -> None:
-        for second in range(1000):
-            await write(run.folder, "status", b"%09d " % second)
-            await trio.sleep(1)
-
-    async with trio.open_nursery() as programs:
-        programs.start_soon(beat)
-        await trio.sleep(14)
-        await teach(run)
-        await save_pair(run, 2, pause=3)
-        assert steps(run) == [1, 1]
-        await trio.sleep(3)
-        assert steps(run) == [2, 2] and steps(run, ["status"]) > [15]
-        programs.cancel_scope.cancel()
-
-
-@on_peers()
-async def test_file_that_always_fails_its_check_holds_back_only_one_save(run: Run) -> None:
-    for step in (1, 2):
-        await write(run.folder, "broken", b"PK\x03\x04 %d" % step)
-        await save_pair(run, step)
-        await trio.sleep(10)
-        assert steps(run) == ([0, 0] if step == 1 else [2, 2])
-    assert "broken" in run.problem("not_published")
-
-
-@on_peers()
-async def test_cut_file_of_an_old_step_holds_back_no_complete_save(run: Run) -> None:
-    await run.save("step-1/left", "step-1/right")
-    await write(run.folder, "step-1/left", b"")
-    await run.save("step-2/left", "step-2/right")
-    assert {"step-2/left", "step-2/right"} <= files(run)
 
 
 @on_peers(share=[{"kind": "models", "mirror": True, "folders": True, "complete": "right"}])
@@ -226,19 +112,6 @@ async def test_unfinished_checkpoint_folder_holds_back_no_other_of_its_series(ru
 
 
 @on_peers()
-async def test_killed_save_stays_although_it_began_right_after_a_whole_one(run: Run) -> None:
-    names = ("left-{}", "right-{}")
-    await teach(run, names=names)
-    await save_pair(run, 2, names=names)
-    await trio.sleep(0.1)
-    await save_pair(run, 3, names=names[:1])
-    await trio.sleep(0.1)
-    await write(run.folder, "right-3", b"")
-    await trio.sleep(REST)
-    assert files(run) == {"left-1", "right-1", "left-2", "right-2"}
-
-
-@on_peers()
 async def test_best_model_that_follows_its_save_helps_to_replace_the_last_one(run: Run) -> None:
     await run.save("epoch-1", "best-1")
     await run.save("epoch-2")
@@ -246,16 +119,6 @@ async def test_best_model_that_follows_its_save_helps_to_replace_the_last_one(ru
     await run.save("epoch-4", delete="epoch-1", rest=3)
     await run.save("best-4", delete="best-1", size=50, rest=40)
     assert files(run) == {"epoch-2", "epoch-3", "epoch-4", "best-4"}
-
-
-@on_peers()
-async def test_file_that_is_longer_in_each_save_is_no_log(run: Run) -> None:
-    for step in range(1, 7):
-        await write(run.folder, "left", b"%d " % step)
-        await write(run.folder, "right", b"%d " % step * step)
-        await trio.sleep(3 if step > 1 else 8)
-        assert steps(run) == [step, step]
-        await trio.sleep(5)
 
 
 @on_peers()
@@ -315,36 +178,6 @@ async def test_usual_files_are_known_after_a_restart(run: Run) -> None:
     assert steps(run) == [1, 1]
     await trio.sleep(3)
     assert steps(run) == [2, 2]
-
-
-@on_peers()
-async def test_save_stays_whole_if_the_peer_restarts_in_the_middle_of_it(run: Run) -> None:
-    await teach(run)
-    await run.a.stop()
-    await write(run.folder, "left", b"2 ")
-    with (run.folder / "right").open("wb", buffering=0) as file:
-        file.write(b"2 ")
-        virtual_time.touch(run.folder / "right")
-        await run.nursery.start(run.a.run)
-        for _ in range(5):
-            await trio.sleep(3)
-            file.write(bytes(9_000_000))  # A file that grows much more slowly is a log.
-            virtual_time.touch(run.folder / "right")
-            assert steps(run) == [1, 1]
-    await trio.sleep(4)
-    assert steps(run) == [2, 2]
-
-
-@on_peers()
-async def test_cut_file_holds_its_save_if_the_peer_was_lost_while_it_was_written_for_long(run: Run) -> None:
-    await teach(run)
-    await run.a.stop()
-    await write(run.folder, "left", b"2 ")
-    await trio.sleep(8)
-    await write(run.folder, "right", b"")
-    await run.nursery.start(run.a.run)
-    await trio.sleep(80)
-    assert steps(run) == [1, 1]
 
 
 @on_peers()

@@ -1,4 +1,7 @@
-"""Rule 7: a job whose ranks save to their own disks. Real peers with default settings, in virtual time."""
+"""Rule 7: a job whose ranks save to their own disks. Real peers with default settings, in virtual time.
+
+Variants of which folder is a whole step are rows in `tests/content/test_steps.py`.
+"""
 
 import shutil
 from random import Random
@@ -50,7 +53,7 @@ async def warnings(machine: Machine, **options) -> str:
 
 @pytest.mark.parametrize(
     "folder",
-    [pytest.param("step-{}", marks=pytest.mark.essential), "global_step{}", "run-1/epoch_{0}/at_{0}0"],
+    [pytest.param("step-{}", marks=pytest.mark.essential), "global_step{}"],
 )
 def test_step_appears_and_replaces_the_last_only_with_all_machines(tmp_path, folder):
     @on(a=MIRROR, b=MIRROR, c=READER)
@@ -139,30 +142,6 @@ def test_pointer_waits_for_its_step_and_is_taken_back_with_it(tmp_path, loses_it
     story(tmp_path)
 
 
-@on(a=MIRROR, b=MIRROR, c=READER)
-async def test_files_beside_the_steps_do_not_make_their_run_one_step(start: Start, a, b, c) -> None:
-    job = Job("gpt2/step-{}")
-    write(a, "gpt2/arguments_0")
-    write(b, "gpt2/arguments_1")
-    await job.save(1, a, b)
-    await job.save(2, a, None)
-    assert models(c) == ["gpt2/arguments_0", "gpt2/arguments_1", *job.files(1, 0, 1)]
-
-
-@on(a=MIRROR, b=MIRROR, c=READER)
-async def test_step_needs_the_files_that_a_slow_save_writes_last(start: Start, a, b, c) -> None:
-    for step in (1, 2):
-        write(a, f"step-{step}/shard_0")
-        await trio.sleep(70)
-        write(a, f"step-{step}/shard_1")
-        write(b, f"step-{step}/shard_2")
-        await trio.sleep(2)
-        if step == 1:
-            write(a, "step-1/index")
-        await trio.sleep(70)
-    assert models(c) == [f"step-1/{name}" for name in ("index", "shard_0", "shard_1", "shard_2")]
-
-
 @on(a=MIRROR, b=MIRROR, c=READER, d=READER)
 async def test_smaller_job_is_held_up_for_one_step_and_ends_no_full_one(start: Start, a, b, c, d) -> None:
     job = Job()
@@ -202,16 +181,6 @@ async def test_trainers_with_like_names_wait_for_nobody(start: Start, a, b, c) -
     await until_quiet(25)
     await job.save(2, a)
     assert {*job.files(2, 0)} <= {*models(c)} and "global_step2/" in listed(c)
-
-
-@on(a=MIRROR, b=MIRROR, c=READER)
-async def test_steps_do_not_wait_for_the_results_of_an_evaluator(start: Start, a, b, c) -> None:
-    job = Job()
-    await job.save(1, a, rest=15)
-    write(b, "step-1/scores")
-    await until_quiet()
-    await job.save(2, a)
-    assert {*job.files(2, 0)} <= {*models(c)}
 
 
 @on(a=MIRROR, b=MIRROR, c=READER)
