@@ -10,11 +10,11 @@ import pytest
 SCRIPT = Path(__file__).parents[1] / "benchmarks" / "interrupted_job.py"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.linux
 def test_distributed_checkpoint_resumes_from_a_whole_step():
     pytest.importorskip("torch.distributed.checkpoint")
     command = [sys.executable, SCRIPT, "--only", "distributed", "--times", "1"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
     # How many steps it repeats depends on the speed of the machine, so the exit code does not count.
     assert re.search(r"^distributed +1 ", result.stdout, re.MULTILINE), result.stdout + result.stderr

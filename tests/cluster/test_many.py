@@ -4,6 +4,7 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
 from cluster import Cluster, Node, each, everywhere, probe_rounds
 from games import add_games, create_games_db
 from waiting import TIMEOUT
@@ -26,6 +27,7 @@ def complete(node: Node) -> int:
     return sum(artifact.complete for artifact in node.client.artifacts("npz"))
 
 
+@pytest.mark.release
 def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluster, tmp_path: Path) -> None:
     # Disable scrubbing, which would read the files.
     origin, *others = cluster.start(3, scrub={"bytes_per_second": 0})
@@ -71,6 +73,7 @@ def shape(node: Node) -> tuple[int, int, int]:
     )
 
 
+@pytest.mark.release
 def test_descriptors_threads_and_memory_stay_flat_while_much_is_published(
     cluster: Cluster, tmp_path: Path
 ) -> None:

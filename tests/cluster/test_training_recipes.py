@@ -124,6 +124,7 @@ def test_an_actor_plays_with_the_last_weights_of_a_learner(cluster: Cluster, pro
 # The frameworks are large: `pip install -e '.[recipes]'` brings them.
 
 
+@pytest.mark.release
 def test_what_lightning_saves_is_published(cluster: Cluster, programs: Programs) -> None:
     pytest.importorskip("lightning")
     trainer, player = cluster.start(2)
@@ -137,6 +138,7 @@ def test_what_lightning_saves_is_published(cluster: Cluster, programs: Programs)
     assert found.state_dict["state_dict"]["layer.weight"].shape == (8, 64)
 
 
+@pytest.mark.release
 def test_what_the_trainer_of_hugging_face_saves_is_published(cluster: Cluster, programs: Programs) -> None:
     pytest.importorskip("transformers")
     pytest.importorskip("accelerate")
@@ -149,6 +151,7 @@ def test_what_the_trainer_of_hugging_face_saves_is_published(cluster: Cluster, p
     assert re.search(r"version 2 has \d+ parameters", programs.said("huggingface_load"))
 
 
+@pytest.mark.release
 def test_the_callback_for_ray_publishes_a_checkpoint(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -62,7 +62,7 @@ class Author:
 
 
 @pytest.mark.parametrize(("large", "whole"), [(False, False), (True, False), (True, True)])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in MORE_SEEDS)])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in MORE_SEEDS)])
 def test_a_recycled_snapshot_is_byte_for_byte_a_fresh_one(tmp_path, seed, large, whole):
     rng, helper = random.Random(seed), Helper(large)
     writer = RandomWriter(tmp_path / "games.db", rng)

@@ -17,8 +17,9 @@ SEEDS = range(1, 181)
 
 
 @pytest.mark.slow
-def test_fixed_seeds_keep_every_guarantee() -> None:
-    batch = sweep(EXPLORATION, SEEDS, Here())
+@pytest.mark.parametrize("first", [0, *(pytest.param(at, marks=pytest.mark.release) for at in (45, 90, 135))])
+def test_fixed_seeds_keep_every_guarantee(first: int) -> None:
+    batch = sweep(EXPLORATION, SEEDS[first : first + 45], Here())
     assert batch.passed, [*((each.seed, each.detail) for each in batch.failed), batch.differing]
     assert batch.twice
     seen = {name for outcome in batch.outcomes.values() for name in outcome.seen}
@@ -59,8 +60,8 @@ def test_fleet_stories_spread_routine_versions_in_batches(monkeypatch: pytest.Mo
     assert batched
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", BUGS)
-@pytest.mark.slow
 def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
     assert run_seed(drawn(bug.seed), bug.seed).passed

@@ -82,6 +82,7 @@ def dead_spots_are_an_alarm(patch: Patch) -> None:
     patch.setattr(reports, "_node", as_lasting)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("plant", "broken"),
     [
@@ -93,7 +94,6 @@ def dead_spots_are_an_alarm(patch: Patch) -> None:
         (dead_spots_are_an_alarm, "healthy"),
     ],
 )
-@pytest.mark.slow
 def test_planted_bug_breaks_its_promise(
     plant: Callable[[Patch], None], broken: str, monkeypatch: Patch, tmp_path: Path
 ) -> None:

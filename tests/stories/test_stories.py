@@ -1,6 +1,7 @@
 """Every story in `simulations/`, scaled down, keeps its promises and reaches its target events.
 
-About 200 seeds in total, on two processes. One seed of each story runs twice to check determinism.
+The gate runs one seed of each. A release runs about 200 in total, on two processes, and one seed of each
+story twice to check determinism.
 """
 
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 
 from ringgossip.simulation import World, fault_plans, read_story, run_story
 from ringgossip.simulation.faults import Fault
-from ringgossip.simulation.sweep import engine, is_run_twice, sweep
+from ringgossip.simulation.sweep import engine, is_run_twice, run_seed, sweep
 
 pytestmark = pytest.mark.slow
 
@@ -30,12 +31,21 @@ def workers() -> Iterator[Executor]:
         yield executor
 
 
-@pytest.mark.parametrize("path", STORIES, ids=lambda path: path.stem)
-def test_a_small_story_keeps_its_promises(path: Path, workers: Executor) -> None:
+def small(path: Path):
     story = read_story(path)
-    if story.quick is not None:
-        story = story.scaled(story.quick)
-    batch = sweep(story, SEEDS, workers, jobs=JOBS)
+    return story if story.quick is None else story.scaled(story.quick)
+
+
+@pytest.mark.parametrize("path", STORIES, ids=lambda path: path.stem)
+def test_a_small_story_keeps_its_promises(path: Path) -> None:
+    outcome = run_seed(small(path), 0)
+    assert outcome.passed, outcome.detail
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("path", STORIES, ids=lambda path: path.stem)
+def test_several_seeds_pass_and_reach_the_target_events(path: Path, workers: Executor) -> None:
+    batch = sweep(small(path), SEEDS, workers, jobs=JOBS)
     assert batch.passed, [*batch.failed, batch.differing, batch.never]
     assert batch.twice == 1
 
