@@ -7,7 +7,7 @@ import trio
 
 from tests.layouts import chosen, drawn
 from tests.layouts.replay import Folder, Writer
-from tests.search.test_delivering import MODELS, Start, on
+from tests.search.scenarios import MODELS, Start, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 LAYOUTS = {

@@ -11,45 +11,19 @@ import trio
 
 from ringgossip._base import disks
 from ringgossip.errors import OperationFailed, TimedOut
-from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.mirror_run import REST, Run, files, full, on_peers, restart, write
 from tests.search import virtual_time
-from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, everything, on, save, tree
+from tests.search.scenarios import MIRROR, MODELS, Start, everything, on, problems, save, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SLOW = {"send_bytes_per_second": 100_000}
-MIRROR = {"share": [MODELS | {"mirror": True}], "deliver": [MODELS]}
-
-
-def full(folder: str) -> tuple[str, str]:
-    return f"{folder}/weights", f"{folder}/optimizer"
-
-
-def files(run: Run) -> set[str]:
-    top = run.b.inbox / "models"
-    return {str(path.relative_to(top)) for path in top.rglob("[!.]*") if path.is_file()}
 
 
 def held_open(run: Run) -> set[str]:
     links = (os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
     ours = (link for link in links if link.startswith(str(run.folder)) and link.endswith(" (deleted)"))
     return {Path(link).name.split()[0] for link in ours}
-
-
-def problems(machine: Machine) -> dict[str, str]:
-    return {found["code"]: found["text"] for found in machine.peer.status()["problems"]}
-
-
-async def write(run: Run, name: str, content: bytes) -> None:
-    (run.folder / name).write_bytes(content)
-    virtual_time.touch(run.folder / name)
-    await until_quiet(REST)
-
-
-async def restart(run: Run) -> None:
-    await run.nursery.start(run.a.run)
-    await until_quiet(REST)
 
 
 # --- a save is judged by its predecessor ----------------------------------------------------------

@@ -16,10 +16,9 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import TimedOut
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.slots import UploadSlots
-from tests.node.test_accidents import MIRROR, problems
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import Start, everything, on, save
+from tests.search.scenarios import MIRROR, Start, everything, on, problems, save
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

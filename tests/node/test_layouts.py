@@ -8,11 +8,10 @@ import pytest
 import trio
 
 from ringgossip.errors import OperationFailed
-from tests.node.test_accidents import MIRROR, files, full, restart, write
-from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.mirror_run import REST, Run, files, full, on_peers, restart, write
 from tests.search import virtual_time
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, on, save, tree
+from tests.search.scenarios import MIRROR, MODELS, Start, on, save, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SHARDS = ("__0_0.distcp", "__1_0.distcp")

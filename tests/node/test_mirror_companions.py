@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from ringgossip.storage.delivery import delivery
-from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.mirror_run import REST, Run, on_peers
 from tests.search import virtual_time
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, everything, on
+from tests.search.scenarios import MODELS, Start, everything, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SLOW = {"send_bytes_per_second": 100_000}

@@ -4,10 +4,10 @@ import pytest
 import trio
 
 from tests.node import test_layouts as distributed
-from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.mirror_run import REST, Run, on_peers
 from tests.node.test_mirror_companions import INDEX, SHARDS, save_with_checksum, write
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, everything, on, save
+from tests.search.scenarios import MODELS, Start, everything, on, save
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 MIRROR = {"share": [MODELS | {"mirror": True}]}

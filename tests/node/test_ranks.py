@@ -5,13 +5,12 @@ import shutil
 import pytest
 import trio
 
-from tests.node.test_accidents import MIRROR, files, full, problems
+from tests.node.mirror_run import Run, files, full, on_peers
 from tests.node.test_layouts import METADATA, SHARDS, sizes
-from tests.node.test_mirror import Run, on_peers
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import Start, on, tree
+from tests.search.scenarios import MIRROR, Start, on, problems, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

@@ -14,7 +14,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.folders.sharing.settling import Marks, Settling
 from ringgossip.storage.files.openers import has_writer
-from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.mirror_run import REST, Run, on_peers
 from tests.search.quiet import until_quiet
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]

@@ -7,7 +7,7 @@ import pytest
 from ringgossip.errors import OperationFailed
 from tests.search import machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import Start, on, save
+from tests.search.scenarios import Start, on, save
 from tests.search.test_replacing import MIRROR, PLAYER, last, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]

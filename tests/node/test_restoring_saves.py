@@ -16,12 +16,11 @@ from ringgossip.protocol.bucket.fetches import Fetches
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Upload
 from ringgossip.protocol.bucket.uploads import Uploads
 from ringgossip.protocol.core import UseBucket
-from tests.node.test_accidents import MIRROR, problems
 from tests.node.test_bucket_accidents import add_bucket, restore
 from tests.node.test_ranks import listed, write
 from tests.node.test_several_machines import READER, models
 from tests.search.machine import Machine
-from tests.search.test_delivering import Start, on
+from tests.search.scenarios import MIRROR, Start, on, problems
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SHARES = (["model", "state_0"], ["state_1"])

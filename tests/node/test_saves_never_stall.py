@@ -11,13 +11,12 @@ import trio
 
 from ringgossip.folders.delivery.saves import SaveDeliveries
 from ringgossip.protocol.replicas.earlier import EarlierVersions
-from tests.node.test_accidents import files
-from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.mirror_run import REST, Run, files, on_peers
 from tests.node.test_mirror_companions import SLOW, read, write
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, on
+from tests.search.scenarios import MODELS, Start, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 PAIR = ("left", "right")

@@ -9,12 +9,11 @@ from random import Random
 import pytest
 import trio
 
-from tests.node.test_accidents import MIRROR, problems
 from tests.node.test_layouts import METADATA, SHARDS
 from tests.node.test_ranks import listed, write
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, on, tree
+from tests.search.scenarios import MIRROR, MODELS, Start, on, problems, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 READER = {"deliver": [MODELS]}

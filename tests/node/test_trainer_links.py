@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.node.test_accidents import MIRROR
-from tests.search.test_delivering import Start, on, save
+from tests.search.scenarios import MIRROR, Start, on, save
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

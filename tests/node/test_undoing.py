@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.mirror_run import REST, Run, on_peers
 from tests.node.test_mirror_companions import write
 from tests.search.quiet import until_quiet
 

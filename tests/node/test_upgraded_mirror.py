@@ -15,8 +15,7 @@ from ringgossip.node import cut_models
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import parse_entry
 from tests.node import test_layouts as distributed
-from tests.node.test_accidents import files, full, restart, write
-from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.mirror_run import REST, Run, files, full, on_peers, restart, write
 from tests.node.test_mirror_companions import (
     INDEX,
     LARGE,

@@ -1,7 +1,6 @@
 """Nodes that deliver into the folder that they share, as real peers in virtual time."""
 
 import shutil
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from random import Random
 
@@ -9,66 +8,17 @@ import pytest
 import trio
 
 from ringgossip.errors import OperationFailed, TimedOut
-from ringgossip.identity.authority import create_cluster
 from ringgossip.node.engine import Engine
 from tests.search import virtual_time
-from tests.search.commands import MACHINES
-from tests.search.history import History
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
+from tests.search.scenarios import FILES, MODELS, Start, everything, on, save, tree
 
-MODELS, FILES = {"kind": "models"}, {"kind": "files"}
 TRAINER = {"share": [MODELS | {"mirror": True, "folders": True}], "deliver": [MODELS]}
-Start = Callable[[Machine], Awaitable[None]]
-
-
-def on(**nodes: dict) -> Callable[[Callable[..., Awaitable[None]]], Callable[[Path], None]]:
-    """Make a test of a story, which gets a function that starts a machine, and the running machines."""
-
-    def decorate(story: Callable[..., Awaitable[None]]) -> Callable[[Path], None]:
-        async def play(machines: list[Machine]) -> None:
-            async with trio.open_nursery() as peers:
-                for one in machines:
-                    one.inbox, one.settings["seeds"] = one.work, [str(its.ports.address) for its in machines]
-                    await peers.start(one.run)
-                await story(lambda machine: peers.start(machine.run), *machines)
-                for one in machines:
-                    await one.stop()
-
-        def test(tmp_path: Path) -> None:
-            create_cluster(tmp_path / "authority", "search")
-            machines = [
-                MACHINES[keys.get("command", "peer")](tmp_path, keys | {"name": name}, History(), Random(0))
-                for name, keys in nodes.items()
-            ]
-            try:
-                virtual_time.run(lambda: play(machines), 3600.0)
-            finally:
-                for one in machines:
-                    one.ports.close()
-
-        return test
-
-    return decorate
-
-
-async def save(machine: Machine, *paths: str, text: str = "") -> None:
-    for path in paths:
-        (machine.work / path).parent.mkdir(exist_ok=True)
-        (machine.work / path).write_text(text or f"{machine.name} {path}")
-    await until_quiet()
-
-
-def tree(machine: Machine) -> list[str]:
-    return sorted(str(one.relative_to(machine.work)) for one in machine.work.rglob("*") if one.is_file())
 
 
 def authors(machine: Machine) -> set[str]:
     return {one.origin for one in machine.peer.artifacts(unlisted=True)}
-
-
-async def everything(machine: Machine) -> list[str]:
-    return [Path(one.path).name for one in await machine.peer.wait_for_all("models")]
 
 
 @on(a=TRAINER, b=TRAINER)

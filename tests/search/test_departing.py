@@ -14,7 +14,7 @@ from ringgossip.node.sharing.attempts import Attempts
 from ringgossip.node.sharing.departures import Departures
 from tests.search.files import labels_in
 from tests.search.machine import Machine
-from tests.search.test_delivering import MODELS, Start, on
+from tests.search.scenarios import MODELS, Start, on
 from tests.search.virtual_time import next_tick
 
 GAMES = {"kind": "games"}

@@ -13,7 +13,7 @@ from ringgossip.node import extracting
 from ringgossip.node.extracting import Extractor
 from tests.search.files import labels_in
 from tests.search.machine import Machine
-from tests.search.test_delivering import Start, on
+from tests.search.scenarios import Start, on
 from tests.search.virtual_time import real_sleep
 
 GAMES = {"kind": "games"}

@@ -11,7 +11,7 @@ from ringgossip.node.sharing import game_events
 from ringgossip.node.sharing.watcher import IDLE_POLL_INTERVAL, SharedFolder
 from ringgossip.storage.files import inotify
 from tests.search.machine import Machine
-from tests.search.test_delivering import Start, on
+from tests.search.scenarios import Start, on
 from tests.search.test_departing import PAIR
 
 pytestmark = pytest.mark.linux

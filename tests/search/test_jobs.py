@@ -15,10 +15,9 @@ from string import ascii_lowercase
 import pytest
 import trio
 
-from tests.node.test_accidents import MIRROR
 from tests.node.test_ranks import write
 from tests.search.machine import Machine
-from tests.search.test_delivering import MODELS, Start, on, tree
+from tests.search.scenarios import MIRROR, MODELS, Start, on, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 FIRST, _, LAST = os.environ.get("JOB_SEEDS", "1..2").partition("..")

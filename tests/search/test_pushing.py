@@ -15,7 +15,7 @@ from ringgossip.storage.files.openers import has_writer
 from tests.search.machine import Machine
 from tests.search.programs import archive
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, on
+from tests.search.scenarios import MODELS, Start, on
 
 pytestmark = pytest.mark.linux
 alone = on(a={"share": [MODELS]})

@@ -3,7 +3,7 @@
 import trio
 
 from tests.search.quiet import SILENCE, until_quiet
-from tests.search.test_delivering import MODELS, Start, on, save, tree
+from tests.search.scenarios import MODELS, Start, on, save, tree
 
 PAIR = {"a": {"share": [MODELS | {"mirror": True}]}, "b": {"deliver": [MODELS]}}
 LIMIT = 30

@@ -15,7 +15,7 @@ from ringgossip.node.sharing.undated import created_ns, undated
 from tests.search import virtual_time
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, everything, on, save
+from tests.search.scenarios import MODELS, Start, everything, on, save
 
 MIRROR = {"share": [MODELS | {"mirror": True}]}
 PLAYER = {"deliver": [MODELS]}

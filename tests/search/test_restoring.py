@@ -13,7 +13,7 @@ from tests.search import virtual_time
 from tests.search.files import content, labels, labels_in
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import MODELS, Start, everything, on, save
+from tests.search.scenarios import MODELS, Start, everything, on, save
 
 KINDS = ["files", "games"]
 PATHS = ("files/train.log", "games/games.jsonl", "games/games.db")

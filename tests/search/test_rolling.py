@@ -10,7 +10,7 @@ from ringgossip._base import disks
 from tests.search.files import labels_in
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import Start, on
+from tests.search.scenarios import Start, on
 from tests.search.test_extracting import GAMES, PAIR
 
 

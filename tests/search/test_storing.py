@@ -11,7 +11,7 @@ from stores import MIB, content, fill, manifest_of, record_of
 
 from ringgossip.errors import TimedOut
 from tests.search.quiet import until_quiet
-from tests.search.test_delivering import Start, on
+from tests.search.scenarios import Start, on
 
 GAMES = {"kind": "games"}
 PLAY = "CREATE TABLE IF NOT EXISTS games(game_id INTEGER PRIMARY KEY); INSERT INTO games DEFAULT VALUES"
