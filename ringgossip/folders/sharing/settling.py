@@ -243,6 +243,8 @@ class Settling:
             seen = self.seen[name]
             if not self.may_try(name, now) or self._has_paused_writer(name, seen, now):
                 continue
+            if seen.done != signature and self.is_database(name):
+                self._pace(name, seen, now)
             reading = self._reading(name, seen, now, is_early=name in early)
             if reading is not None:
                 seen.reading = reading
@@ -363,6 +365,12 @@ class Settling:
                 self.renames.disappeared(name, old.done, links)
         self.renames.update(found)
 
+    def _pace(self, name: str, seen: Seen, now: float) -> None:
+        """Give a changed database a pacer, and notify that if the writer has paused."""
+        pacer = self.pacers.setdefault(name, SnapshotPacer())
+        if now - seen.since >= _PAUSE_SECONDS:
+            pacer.came_to_rest(now)
+
     def _reading(self, name: str, seen: Seen, now: float, *, is_early: bool) -> Reading | None:
         """Return how to read a file that has changed or is in doubt; None if it has to wait."""
         state = seen.signature
@@ -383,10 +391,7 @@ class Settling:
         if seen.done == seen.signature:  # It is only in doubt.
             return self._is_last_chance(seen) or self._has_rested(name, seen, now)
         if self.is_database(name):
-            pacer = self.pacers.setdefault(name, SnapshotPacer())
-            if now - seen.since >= _PAUSE_SECONDS:
-                pacer.came_to_rest(now)
-            return self._is_urgent(seen) or pacer.allowed(now)
+            return self._is_urgent(seen) or self.pacers[name].allowed(now)
         if is_finished:
             return True
         was_refused = seen.rewritten_at < math.inf and seen.since <= seen.tried_at
