@@ -3,6 +3,7 @@
 import os
 import pickle
 from pathlib import Path
+from random import Random
 
 import pytest
 import trio
@@ -327,3 +328,28 @@ async def test_latest_keeps_its_checkpoint_and_its_version_across_a_restart(run:
     await run.save("step-3")
     assert files(run) == {"latest", "step-1", "step-3"}
     assert (await run.b.peer.wait_for("models", "latest")).sequence == 1
+
+
+@pytest.mark.parametrize("has_after", [False, True])
+@pytest.mark.parametrize(("glob", "taken"), [("*.pt", ["models/best-0.9/model.pt"]), ("*.onnx", [])])
+def test_pointer_waits_until_a_scored_folder_shows_whether_it_matches(tmp_path, glob, taken, has_after):
+    apart = [
+        MODELS | {"mirror": True, "exclude": ["latest"]},
+        MODELS | {"match": "latest", "after": "best-*"},
+    ]
+    trainer = {
+        "share": apart if has_after else MIRROR["share"],
+        "bandwidth": {"send_bytes_per_second": 100_000},
+    }
+
+    @on(a=trainer, b={"deliver": [MODELS | {"match": [glob, "latest"]}]})
+    async def story(start: Start, a, b) -> None:
+        (a.work / "models/best-0.9").mkdir()
+        (a.work / "models/best-0.9/model.pt").write_bytes(Random(0).randbytes(3_000_000))
+        (a.work / "models/latest").write_text("best-0.9")
+        with trio.fail_after(90):
+            while "models/latest" not in tree(b):
+                await trio.sleep(0.1)
+        assert tree(b) == [*taken, "models/latest"]
+
+    story(tmp_path)

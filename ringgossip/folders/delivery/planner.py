@@ -14,15 +14,14 @@ from typing import Final, NamedTuple
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.checkpoints import last_file
-from ringgossip.content.folders import Listing
 from ringgossip.content.named_paths import is_within
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key
-from ringgossip.filters import fits
 from ringgossip.folders.delivery.saves import SaveDeliveries, Swap
+from ringgossip.folders.delivery.scored_folders import ListingOf, ScoredFolders
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
@@ -68,16 +67,13 @@ class Planner:
         query: Queries,
         all_: Callable[[], Iterable["Planner"]],
         wake: Callable[[], None] = lambda: None,
-        listing_of: Callable[[Record], Listing | None] = lambda _: None,
+        listing_of: ListingOf = lambda _: None,
     ) -> None:
-        """`all_` returns the planners of this peer: a pointer and its target may be in different folders.
-
-        `listing_of` returns the files of a folder that this node stores.
-        """
+        """`all_` returns the planners of this peer: a pointer and its target may be in different folders."""
         self.query = query
         self._all = all_
         self._wake = wake
-        self._listing_of = listing_of
+        self._scored = ScoredFolders(query, listing_of, self.entry)
         self.rules: Sequence[DeliverRule] = ()
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
         self.entries = Entries()
@@ -104,22 +100,8 @@ class Planner:
     def rule_for(self, name: Slot | ArtifactKey) -> DeliverRule | None:
         """Return the first rule that matches a name, or else a file inside it."""
         by_name = (rule for rule in self.rules if rule.matches(name.kind, name.name))
-        by_content = (rule for rule in self.rules if self._matches_inside(rule, name))
+        by_content = (rule for rule in self.rules if self._scored.matches(rule, name))
         return next(by_name, None) or next(by_content, None)
-
-    def _matches_inside(self, rule: DeliverRule, name: Slot | ArtifactKey) -> bool:
-        if not rule.may_match_inside(name.kind, name.name):
-            return False
-        folder = name.name.removesuffix("/") + "/"
-        versions = self.query.named(name.kind, folder)
-        if listings := list(filter(None, map(self._listing_of, versions))):
-            files = (file.path for listing in listings for file in listing.entries if file.is_file)
-            return any(fits(folder + path, rule.match) for path in files)
-        if any(map(self.query.has_shared_copy, versions)):
-            return True  # Another node of our storage group has the listing.
-        # What was delivered keeps its rule without a replica, so that it is removed when it ends.
-        entry = self.entry(Slot.of(ArtifactKey(name.kind, name.origin, folder), rule.by_node))
-        return entry is not None and entry.key.name == folder
 
     def needs_listing(self, record: Record) -> bool:
         """Return whether only a download can show if a rule applies to a folder."""
@@ -130,6 +112,12 @@ class Planner:
     def slot_of(self, key: ArtifactKey) -> Slot | None:
         """Return the slot in which an artifact is delivered here; None if no rule matches."""
         rule = self.rule_for(key)
+        return None if rule is None else Slot.of(key, rule.by_node)
+
+    def expected_slot(self, key: ArtifactKey) -> Slot | None:
+        """Like `slot_of`, but also for an undecided folder (`scored_folders.py`)."""
+        undecided = (rule for rule in self.rules if self._scored.is_undecided(rule, key))
+        rule = self.rule_for(key) or next(undecided, None)
         return None if rule is None else Slot.of(key, rule.by_node)
 
     def entry(self, slot: Slot) -> Entry | None:
@@ -204,6 +192,16 @@ class Planner:
         if slot is not None:
             self.schedule(slot)
             self._saves.marked(slot)
+
+    def mark_artifact(self, key: ArtifactKey) -> None:
+        """Like `mark`. If a folder has turned out to match no rule, check what has waited for it."""
+        self.mark(slot := self.slot_of(key))
+        for rule in self.rules if slot is None else ():
+            if rule.may_match_inside(key.kind, key.name):
+                self._saves.schedule_dependants(Slot.of(key, rule.by_node))
+                for planner in self._all():
+                    for pointer in planner._awaiting:
+                        planner.schedule(pointer)
 
     def schedule(self, slot: Slot) -> None:
         """Schedule a check of a slot for the sake of another."""

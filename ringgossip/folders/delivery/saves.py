@@ -142,10 +142,14 @@ class SaveDeliveries:
         """Note that a slot waits for no save."""
         self._waiting.pop(slot, None)
 
-    def placed(self, slot: Slot, key: ArtifactKey, now: float) -> None:
-        """Schedule the slots that have waited for this one, and the index that it may have removed."""
+    def schedule_dependants(self, slot: Slot) -> None:
+        """Schedule the slots that have waited for this one."""
         for dependant in filter(self._waiting.__contains__, self._dependants.pop(slot, ())):
             self._folder.schedule(dependant)
+
+    def placed(self, slot: Slot, key: ArtifactKey, now: float) -> None:
+        """Schedule the slots that have waited for this one, and the index that it may have removed."""
+        self.schedule_dependants(slot)
         if slot in self._waiting and self._waiting[slot].decision.note != _AHEAD:
             self._waiting[slot] = self._waiting[slot]._replace(since=now)  # The folder has made progress.
         index = index_of(key.name) or key.name

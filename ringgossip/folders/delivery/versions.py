@@ -50,7 +50,7 @@ class FolderVersions:
 
     def slot(self, name: str) -> Slot | None:
         """Return where a file of this author is delivered; None if no rule matches it."""
-        return self._folder.slot_of(self._like._replace(name=name))
+        return self._folder.expected_slot(self._like._replace(name=name))
 
     def partners(self, record: Record) -> Partners:
         """Return the files that a version waits for."""

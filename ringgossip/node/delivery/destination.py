@@ -187,7 +187,7 @@ class Destination:
 
     def mark(self, key: ArtifactKey) -> None:
         """Schedule a check of an artifact's slot."""
-        self.planner.mark(self.planner.slot_of(key))
+        self.planner.mark_artifact(key)
 
     def _wake_up(self) -> None:
         self._wake.set()

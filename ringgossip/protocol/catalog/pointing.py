@@ -27,6 +27,9 @@ class Folder(Protocol):
     def slot_of(self, key: ArtifactKey) -> Slot | None:
         """Return the slot in which an artifact is delivered here; None if no rule matches."""
 
+    def expected_slot(self, key: ArtifactKey) -> Slot | None:
+        """Like `slot_of`, but also for a folder whose files may turn out to match."""
+
     def has(self, slot: Slot, root: str) -> bool:
         """Return whether a content whose root begins like this, in hex, was put into a slot."""
 
@@ -84,7 +87,8 @@ class Pointing:
 
     def is_there(self, here: Folder, folders: Iterable[Folder], target: Target) -> bool:
         """Return whether a target is in the folder `here` or, without a rule there, in each that gets it."""
-        getting = [folder for folder in folders if folder.slot_of(ArtifactKey(target.kind, "", target.name))]
+        key = ArtifactKey(target.kind, "", target.name)
+        getting = [folder for folder in folders if folder.expected_slot(key)]
         return all(
             any(folder.has(slot, target.root) for slot in self.slots(folder, target))
             for folder in ([here] if here in getting else getting)

@@ -69,7 +69,7 @@ class DeliveryFolder:
         """Bring every path up to date."""
         planner, now = self._planner_of(core), self._node.clock()
         for key in planner.all_keys() if planner.rules else ():
-            planner.mark(planner.slot_of(key))
+            planner.mark_artifact(key)
         for slot in list(planner.dirty):
             if slot in planner.dirty:  # It may have been part of a swap.
                 self._deliver_batch(core, planner, slot, now)
