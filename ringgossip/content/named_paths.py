@@ -1,4 +1,4 @@
-"""What a mirror's `latest` names, so that `retention:` spares that checkpoint.
+"""What a mirror's `latest` names, so that `retention:` spares that checkpoint, and readers keep a copy.
 
 Such a file travels with its save, and waits for nothing else. Its record only states the path that its text
 means. The pointers of `after:` state a content, and wait for that (`pointers.py`). The file names here are

@@ -14,6 +14,7 @@ from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.endings import lacks_end
 from ringgossip.content.kinds.stumps import is_blank, why_stump
 from ringgossip.content.manifest import Manifest
+from ringgossip.content.named_paths import is_pointer_name
 from ringgossip.content.parts import (
     BULK,
     file_names_of,
@@ -26,6 +27,7 @@ from ringgossip.content.parts import (
 from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
+from ringgossip.folders.sharing.early import is_log
 from ringgossip.storage.files.folders import scan
 
 
@@ -83,8 +85,9 @@ def _is_empty_report(expected: Expectation) -> bool:
     Repetition alone does not show that: a job that runs out of memory in each save empties its weights too.
     """
     before = expected.predecessor
-    is_report = is_text(expected.name) or (before is not None and before.size <= MAX_POINTER_BYTES)
-    return expected.was_empty_before and is_report
+    was_tiny = before is not None and before.size <= MAX_POINTER_BYTES
+    is_report = was_tiny or is_text(expected.name) or is_log(Path(expected.name).name)
+    return expected.was_empty_before and is_report and not is_pointer_name(expected.name)
 
 
 def _check_folder(

@@ -9,7 +9,7 @@ from ringgossip._base.paths import exists
 from ringgossip.content.kinds import open_steady
 from ringgossip.content.metadata import with_optional
 from ringgossip.content.named_paths import NAMED_PATH, is_pointer_name, meanings, named_path
-from ringgossip.content.pointers import MAX_POINTER_BYTES, target_of
+from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.published.prepared import Prepared
@@ -19,7 +19,7 @@ def with_named_path(prepared: Prepared, mirror: Path, known: Record | None) -> P
     """Add the statement to a mirror's file, if it is such a pointer. `known` is our last record. Blocks."""
     if not is_pointer_name(prepared.name) or prepared.size > MAX_POINTER_BYTES:
         return prepared
-    if known is not None and known.root == prepared.root and target_of(known) is None:
+    if known is not None and known.root == prepared.root and (named_path(known) or known.life.partners):
         path = named_path(known)  # Other metadata would make a new version, which is of no save.
     else:
         path = _read(mirror, prepared.name)

@@ -126,7 +126,7 @@ def is_whole_value(line: bytes) -> bool:
     if not line.rstrip().endswith((b"}", b"]")):
         return False
     # Python also writes NaN, Infinity and lone surrogates, which strict JSON lacks.
-    for written, strict in ((b"NaN", b"0"), (b"Infinity", b"0"), (rb"\ud", rb"\u0")):
+    for written, strict in ((b"NaN", b"0"), (b"Infinity", b"0"), (rb"\u", rb"\u00")):
         line = line.replace(written, strict)
     try:
         # `Raw` only checks the syntax. As objects, a list of moves takes twenty times the size of its text.

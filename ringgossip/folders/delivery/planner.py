@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.checkpoints import last_file
-from ringgossip.content.named_paths import is_within
+from ringgossip.content.named_paths import is_within, named_path
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
@@ -83,9 +83,7 @@ class Planner:
         self.held: set[Slot] = set()  # those that keep an earlier version, for a pointer or a torn save
         self.may_have_older: dict[Slot, None] = {}  # slots for which `searches` is to ask other nodes
         self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
-        self._kept_for: dict[
-            Slot, dict[Slot, None]
-        ] = {}  # for a mirror's `latest`, what has expired under it
+        self._kept_for: dict[Slot, dict[Slot, None]] = {}  # the copies that each `latest` of a mirror needs
         self._saves = SaveDeliveries(self)
         self._behind_bundle: dict[Slot, Record] = {}  # versions whose listed sidecars are of a later one
         self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
@@ -282,7 +280,8 @@ class Planner:
                 is_coming = belongs_to(newest, record) or (entry is None and slot in self._behind_bundle)
                 due = since + (_BUNDLE_SECONDS if is_coming else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
-        is_bound = bundle or target_of(record) or self._pointers_to(slot)
+        latest = self._keep_for_latest(slot) if may_link(rule, mirrored) else None
+        is_bound = bundle or target_of(record) or named_path(record) or self._pointers_to(slot) or latest
         is_overwritten = record.sequence > record.life.since + 1 or index_of(record.name) is not None
         # Nor does it wait for the rest of its save. But each version of a folder has a path of its own.
         may_run_ahead = is_of_a_save and is_overwritten and not record.is_folder
@@ -334,9 +333,9 @@ class Planner:
         pointers = to_content if slot.origin else to_name
         if chosen is Otherwise.REMOVE and pointers and not entry.is_link:
             return Otherwise.HELD
-        if chosen is Otherwise.REMOVE and (latest := self._named_by(entry)) is not None:
-            self._kept_for.setdefault(latest, {})[slot] = None
-            return Otherwise.HELD
+        if chosen is Otherwise.REMOVE and self._is_expired_copy(entry):
+            latest = self._keep_for_latest(slot)
+            chosen = chosen if latest is None else Otherwise.HELD
         if chosen is Otherwise.REMOVE and self._may_be_last_model(entry):
             return Otherwise.LEAVE  # The sweep comes back to it.
         return chosen
@@ -445,21 +444,35 @@ class Planner:
     def _pointers_to(self, slot: Slot) -> list[Entry]:
         return [entry for planner in self._all() for entry in planner.entries.pointers(slot.kind, slot.name)]
 
-    def _named_by(self, entry: Entry) -> Slot | None:
-        """Return the slot of a `latest` that names an expired copy, unless its author has ended that."""
+    def _keep_for_latest(self, slot: Slot) -> Slot | None:
+        """Find a mirror's `latest` that names a slot, and have the slot checked again when that moves."""
+        paths = self.query.named_paths(slot.kind).items()
+        naming = (self.slot_of(key) for key, path in paths if is_within(slot.name, path))
+        if (latest := next(filter(None, naming), None)) is not None:
+            self._kept_for.setdefault(latest, {})[slot] = None
+        return latest
+
+    def _is_expired_copy(self, entry: Entry) -> bool:
+        """Return whether a delivery that is to go can stay, and its author has not ended its name."""
         record = self.query.record(entry.key)
-        if entry.is_link or entry.is_away or record is None or record.withdrawn:
-            return None
-        paths = self.query.named_paths(record.kind).items()
-        slots = (self.slot_of(key) for key, path in paths if is_within(record.name, path))
-        return next(filter(None, slots), None)
+        return not (entry.is_link or entry.is_away or record is None or record.withdrawn)
+
+    def _follow_latest(self, slot: Slot, entry: Entry | None) -> None:
+        """Schedule what a `latest` has named until now, and the links that it names now."""
+        for old in self._kept_for.pop(slot, ()):
+            self.mark(old)
+        record = entry and self.query.record(entry.key)
+        if record and (path := named_path(record)):
+            for other in list(self.entries.values()):
+                if other.is_link and is_within(other.key.name, path):
+                    self.mark(self.slot_of(other.key))
 
     def _follow_pointers(self, slot: Slot, before: Entry | None) -> None:
         """Schedule the pointers that wait for this slot and, if it is a pointer, its old and new target."""
         after = self.entry(slot)
         has_changed = after != before
-        for target_slot in self._kept_for.pop(slot, ()) if has_changed else ():
-            self.mark(target_slot)
+        if has_changed:
+            self._follow_latest(slot, after)
         named = [Target.parse(entry.target) for entry in (before, after) if entry is not None]
         for planner in self._all():
             planner._mark_waiting_pointers(self, slot, has_changed)

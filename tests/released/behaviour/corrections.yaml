@@ -24,7 +24,6 @@
   a `match:` such as `*.pt` fits a file in a folder:
     - deliver match inside a scored folder
   "you deliver a mirror with `link: true`":
-    - link, with a pointer
     - link to files that are saved together
 
 0.7.0:
@@ -45,6 +44,7 @@
   a mirror has a `latest` file and a `retention:` rule:
     - seconds, with a pointer
     - newest, with a pointer
+    - newest, with a pointer that comes first
     - newest, with pointers by number and by path
   an empty report has held back the saves of a mirror:
     - mirror, with an emptied report
@@ -54,3 +54,6 @@
     - deliver by the first rule
   "you deliver whole folders with `link: true`":
     - link to a folder that is saved with a file
+  "you deliver a mirror's `latest` with `link: true`":
+    - link, with a pointer
+    - link, with a pointer that goes back

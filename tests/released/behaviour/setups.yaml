@@ -87,6 +87,7 @@ setups:
   mirror, with an emptied report:
     steps: [model.pt failed.txt=1, model.pt failed.txt=, model.pt failed.txt=, model.pt failed.txt=4, model.pt failed.txt=]
   mirror, with an emptied model: {steps: [policy.onnx, policy.onnx=, policy.onnx=, policy.onnx]}
+  mirror, with an emptied pointer: {steps: [step-1.pt latest=step-1.pt, latest=, latest=]}
   mirror of checkpoint folders: {steps: *trainer}
   mirror without folders: {share: [{mirror: true, folders: false}], steps: *trainer}
   mirror of arrays: {kind: npz, steps: [data-1.npz, data-2.npz -data-1.npz]}
@@ -101,6 +102,7 @@ setups:
   link, rotated: {deliver: [{link: true}], steps: *rotates}
   link, with sidecars: {share: [{sidecars: [.sha256]}], deliver: [{link: true}], steps: *sidecars}
   link, with a pointer: {deliver: [{link: true}], steps: *pointer}
+  link, with a pointer that goes back: {deliver: [{link: true}], steps: [step-1.pt, step-2.pt latest=step-2.pt, latest=step-1.pt]}
   link to files that are saved together: {deliver: [{link: true}], steps: [actor.pt critic.pt, actor.pt critic.pt]}
   link to a folder that is saved with a file:
     share: [{mirror: true, folders: policy}]
@@ -139,6 +141,9 @@ setups:
   newest, with markers in a mirror: {retention: [{match: "step-*", newest: 2}], steps: *markers}
   newest, of markers only: {share: [{}], retention: [{match: "*.done", newest: 1}], steps: *markers}
   newest, with a pointer: {retention: [{match: "step-*", newest: 1}], steps: *best}
+  newest, with a pointer that comes first:
+    retention: [{match: "step-*", newest: 1}]
+    steps: [latest_best=step-1.pt, step-1.pt latest_best=step-1.pt, step-2.pt]
   newest, with pointers by number and by path:
     retention: [{match: "iter_*", newest: 1}]
     steps:
