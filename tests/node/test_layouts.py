@@ -344,6 +344,7 @@ def test_pointer_waits_until_a_scored_folder_shows_whether_it_matches(tmp_path, 
 
     @on(a=trainer, b={"deliver": [MODELS | {"match": [glob, "latest"]}]})
     async def story(start: Start, a, b) -> None:
+        await save(a, "models/same", text="best-0.9")  # So `latest` need not queue behind the model.
         (a.work / "models/best-0.9").mkdir()
         (a.work / "models/best-0.9/model.pt").write_bytes(Random(0).randbytes(3_000_000))
         (a.work / "models/latest").write_text("best-0.9")

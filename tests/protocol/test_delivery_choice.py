@@ -230,7 +230,8 @@ def test_taken_pointer_does_not_stand_in_for_one_that_waits() -> None:
 
 def test_target_must_be_in_the_pointers_folder_or_else_in_each_that_gets_it() -> None:
     def folder(gets: bool, has: bool) -> Mock:
-        return Mock(slot_of=lambda key: Slot.of(key) if gets else None, has=lambda slot, root: has)
+        slot_of = Slot.of if gets else lambda key: None
+        return Mock(slot_of=slot_of, expected_slot=slot_of, has=lambda slot, root: has)
 
     world = cluster()
     is_there = partial(core(world, READER).query.is_target_there, target=point(world, "best", 100 * KB))

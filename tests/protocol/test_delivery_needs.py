@@ -33,6 +33,9 @@ class Folder:
     def since(self, slot):
         return self.began_at
 
+    def expected_slot(self, key):
+        return self.slot_of(key)
+
     def slot_of(self, key):
         return Slot.of(key)
 
