@@ -11,7 +11,7 @@ from ringgossip.config import RetentionRule, load_config
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactExpired
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import Draft
+from ringgossip.protocol.core import Draft, RemoveCopy
 from ringgossip.protocol.settings import RuleSettings, rules_of
 from ringgossip.simulation.world import PeerSpec
 
@@ -310,3 +310,23 @@ def test_explain_says_that_expiry_removes_replicas():
     world.run(330.0)
     text = str(core(world, 1).query.explain(KEY, "n1", world.now))
     assert "removed" in text and "stay where they are" not in text
+
+
+def test_expired_copy_goes_although_an_upload_began_between_its_sweep_and_its_removal():
+    world = aging()
+    machines = core(world, 1).machines
+    record, wake = machines.catalog.get(KEY), machines.expiry.wake
+
+    def wake_before_the_bucket(now):
+        out = wake(now)
+        if any(isinstance(notice, RemoveCopy) for notice in out):
+            machines.versions.retain(record)
+            del machines.expiry.wake
+        return out
+
+    machines.expiry.wake = wake_before_the_bucket
+    world.run(305.0)
+    assert held(world, 1) == ["g.db"]
+    machines.versions.release(record)
+    world.run(10.0)
+    assert held(world, 1) == []

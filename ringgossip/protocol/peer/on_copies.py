@@ -132,6 +132,8 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
 def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     """Remove a copy, unless the guard objects now."""
     if m.guard.obstacle(leaving, now):
+        # An upload to the bucket may have begun in the same wakeup, after the sweep that chose this copy.
+        m.expiry.check(leaving.record, now)
         return []
     record = leaving.record
     names = tuple(sorted(map(m.membership.name_of, leaving.holders)))
