@@ -347,17 +347,18 @@ async def test_first_shard_of_another_trainer_waits_for_the_rest(start: Start, a
 
 
 @on(
-    a={"share": SPOT["share"], "bandwidth": {"send_bytes_per_second": 20_000}},
+    a={"share": SPOT["share"], "bandwidth": {"send_bytes_per_second": 150_000}},
     b={"deliver": [MODELS]},
     c={"want": ["models"]},
 )
 async def test_reader_with_a_full_disk_keeps_its_last_whole_save(start: Start, a, b, c) -> None:
     await c.stop()
+    await save(a, "models/same", text="step-2")  # So the next small files need not queue behind the net.
     await save(a, "models/step-1/net", "models/step-1/config", "models/latest", text="step-1")
     whole = tree(b)
     shutil.rmtree(a.work / "models/step-1")
     (a.work / "models/step-2").mkdir()
-    (a.work / "models/step-2/net").write_bytes(Random(0).randbytes(400_000))
+    (a.work / "models/step-2/net").write_bytes(Random(0).randbytes(4_000_000))
     for name in ("step-2/config", "latest"):
         (a.work / "models" / name).write_text("step-2")
     while not any(found.path for found in b.peer.artifacts() if found.sequence == 2):
