@@ -57,7 +57,7 @@ readme() {  # readme [SED SCRIPT]: run the README's install-and-test command, wi
     local line
     line=$(grep -m 1 '^python3 -m venv .* && pytest .* -m "[^"]*"$' README.md | sed -E "${1:-}") || return
     echo "$line"
-    bash -c "${line//.venv/$scratch/venv}"
+    PIP_QUIET=1 bash -c "${line//.venv/$scratch/venv}"
 }
 
 # --- the parts ------------------------------------------------------------------------------------
