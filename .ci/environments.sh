@@ -53,9 +53,9 @@ conda_install() {  # conda_install FOLDER PACKAGE
     quietly flock "$scratch/conda.lock" timeout 600 micromamba create -y -p "$scratch/$1" -c conda-forge "$2"
 }
 
-readme() {  # readme [SED SCRIPT]: run the README's install-and-test command, with its venv outside the checkout
+readme() {  # run the README's install-and-test command, with its venv outside the checkout
     local line
-    line=$(grep -m 1 '^python3 -m venv .* && pytest .* -m "[^"]*"$' README.md | sed -E "${1:-}") || return
+    line=$(grep -m 1 '^python3 -m venv .* && pytest .* -m "[^"]*"$' README.md) || return
     echo "$line"
     PIP_QUIET=1 bash -c "${line//.venv/$scratch/venv}"
 }
