@@ -33,7 +33,7 @@ def _program(name: str, variable: str) -> str | None:
 
 
 def _programs() -> tuple[str | None, str | None]:
-    """Return the paths of SeaweedFS and moto. `.ci/run` sets one of the variables."""
+    """Return the paths of SeaweedFS and moto. `.ci/run` sets the first variable."""
     return _program("weed", "WEED_PROGRAM"), _program("moto_server", "MOTO_PROGRAM")
 
 

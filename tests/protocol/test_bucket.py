@@ -21,6 +21,7 @@ from ringgossip.filters import Filter
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.bucket.jobs import Rebase, Uploaded
 from ringgossip.protocol.bucket.pruning import Chain, removable
+from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.core import Draft, UseBucket
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -821,17 +822,16 @@ def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned(is_author: bool
     assert list(filter(bucket.has, records)) == records[-1:]
 
 
-def test_marker_replaces_no_checkpoint_in_the_bucket() -> None:
-    rules = RuleSettings(
-        bucket=replace(KEYS, prune=True), retention=(RetentionRule(kind="models", newest=1),)
-    )
-    world = started(PeerSpec("a", rules=rules), spec("b"))
-    first, bucket = publish(world, 0, "models", "1.pt"), bucket_of(world)
+def test_marker_replaces_no_checkpoint_in_the_bucket_if_the_next_is_lost() -> None:
+    trainer = PeerSpec("a", rules=RuleSettings(retention=(RetentionRule(kind="models", newest=1),)))
+    world = started(trainer, spec("b"), replace(spec("writer", replace(KEYS, prune=True)), down=MB))
+    first, bucket = publish(world, 0, "models", "1.pt", size=1000), bucket_of(world)
     marker = publish(world, 0, "models", "2.started", size=0)
-    bucket.bytes_per_second = MB / 200
-    second = publish(world, 0, "models", "2.pt", wait=100.0)
-    assert core(world, 0).query.is_unlisted(first.key) and bucket.has(marker) and not bucket.has(second)
-    assert not any(key.endswith(".withdrawn") for key in bucket.objects)
+    second = publish(world, 0, "models", "2.pt", size=100 * MB, wait=40.0)
+    assert core(world, 2).query.is_unlisted(first.key) and bucket.has(marker) and not bucket.has(second)
+    writer = core(world, 2).machines
+    successors = Successors(catalog=writer.catalog, contents=writer.bucket.contents, is_held=lambda _: False)
+    assert successors.are_missing(writer.catalog.get(first.key))
 
 
 @pytest.mark.slow

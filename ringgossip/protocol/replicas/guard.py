@@ -19,7 +19,7 @@ A copy goes if both of these hold:
 | `SURPLUS` | the same, and it is a backup copy |
 | `NO_ROOM` | as for `SURPLUS`, also for our own predecessor; or a backup copy's author is retired |
 | `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
-| `ROTATED` | we published it; `folders/mirror/mirror.py` weighs the rest |
+| `ROTATED` | we published it; `folders/mirror/own_copies.py` weighs the rest |
 | `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
 | `UNDO_OVER` | it is the previous version of a model, or is expired (`undo.py`) |
 
