@@ -77,6 +77,7 @@ CODES: Final = {
     "https_port_closed": WARNING,
     "status_port_open": WARNING,
     "leaving": NOTE,
+    "holders_awaited": NOTE,
     "not_followed": NOTE,
     "copied_whole": NOTE,
     "artifacts_lost": NOTE,

@@ -510,6 +510,9 @@ class Policy:
     copies_per_kind: tuple[tuple[str, int], ...] = key(
         map_of(KIND, _COPIES, "{models: 5}"), "copies wanted of one kind", default=(), reload=True
     )
+    repair_after_seconds: float = key(
+        seconds(0), "how long repair waits for an absent holder of safe data", default=900.0, reload=True
+    )
     exclude: tuple[tuple[str, tuple[str, ...]], ...] = key(
         EXCLUSIONS, "nodes that receive nothing, or none of these kinds", default=(), reload=True
     )

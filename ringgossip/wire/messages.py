@@ -341,6 +341,22 @@ class HoldingsDigest(Message):
     xor: Annotated[bytes, Bytes(16, 16)]
 
 
+ABSENT_KEY_BYTES = 8
+MAX_ABSENT_KEYS = 10_000
+
+
+@frozen
+class AbsentHolder(Message):
+    """Says that `peer` has been absent for `seconds`, and holds some version of these artifacts.
+
+    `keys` has the first bytes of each key hash. It is sent only to members with the ability `awaits`.
+    """
+
+    peer: Peer
+    seconds: Count
+    keys: Annotated[bytes, Bytes(ABSENT_KEY_BYTES * MAX_ABSENT_KEYS)]
+
+
 @frozen
 class HoldingsWanted(Message):
     """Requests the receiver's full list of holdings, because the sender's view of them differs."""
@@ -880,6 +896,7 @@ MESSAGES: dict[int, type[Message]] = {
     42: HoldingsWanted,
     43: HoldingsList,
     44: Relayed,
+    45: AbsentHolder,
     50: Interest,
     51: Have,
     52: HaveMore,

@@ -49,8 +49,10 @@ from ringgossip.protocol.membership.releases import is_too_old
 # planes           Decodes chunks that are sent as byte planes (see `content/planes.py`).
 # empty            Accepts an empty file of the kind `models`.
 # formats          Tells JSON Lines from SQLite by a record's epoch, and not by its name.
+# awaits           Takes reports of absent holders (see `replicas/awaiting.py`).
 # leaf             Uses relays, but does not act as one.
 # leaving          Has begun a drain, so no node may rely on its copies.
+# drained          That drain is no mere stop, so repair does not wait for its return.
 # newcomer         Has yet to learn what its cluster has, so its empty catalog proves nothing.
 # restored         The same, and it knows that the cluster is not new.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
@@ -62,8 +64,10 @@ COMPRESSION = "compression"
 PLANES = "planes"
 EMPTY = "empty"
 FORMATS = "formats"
+AWAITS = "awaits"
 LEAF = "leaf"
 LEAVING = "leaving"
+DRAINED = "drained"
 NEWCOMER = "newcomer"
 RESTORED = "restored"
 _KIND = "kind:"
@@ -85,7 +89,7 @@ def our_abilities(
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
     peer.
     """
-    words = (*_READ_BY_0_6, EMPTY, FORMATS, JOINED if joined else _ENROLLED, f"{_STREAMS}{streams}")
+    words = (*_READ_BY_0_6, EMPTY, FORMATS, AWAITS, JOINED if joined else _ENROLLED, f"{_STREAMS}{streams}")
     optional: tuple[str, ...] = (COMPRESSION, PLANES) if can_compress() else ()
     optional += (FILES.name,) if has_files() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)

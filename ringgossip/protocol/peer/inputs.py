@@ -275,7 +275,7 @@ class PeerCore:
         """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""
         m = self.machines
         return finish(
-            m, m.announcing.notify_all(record.key) + m.placement.offer_to_spots(record, copies, tried), now
+            m, m.announcing.notify_all(record.key) + m.placement.offer_to_skipped(record, copies, tried), now
         )
 
     def bucket_done(self, ticket: int, result: Result, now: float) -> list[Effect]:
@@ -321,7 +321,7 @@ class PeerCore:
         """
         m = self.machines
         m.announcing.check_now(now)
-        out = m.drain.set_leaving(True, now) + m.bucket.drain(now, is_brief)
+        out = m.drain.set_leaving(True, now, is_brief=is_brief) + m.bucket.drain(now, is_brief)
         return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more, is_stop, is_brief), now)
 
     def signal(self, event: Signal, now: float) -> list[Effect]:

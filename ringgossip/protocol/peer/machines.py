@@ -51,6 +51,7 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.awaiting import Awaiting
 from ringgossip.protocol.replicas.backups import Backups
 from ringgossip.protocol.replicas.cleanups import CleanUps
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
@@ -157,6 +158,7 @@ class Machines:
             would_evict=lambda record: self.keep.would_evict(record),
             is_needed=lambda record: self.needs.is_needed(record),
             incumbents=lambda record: self.placement.incumbents(record),
+            awaited=lambda record: self.awaiting.holders(self.placement.current(record) or record),
             may_volunteer=lambda record: self.backups.may_volunteer(record),
             has_room=lambda record: self.backups.has_room(record),
             choose=choose,
@@ -330,6 +332,7 @@ class Machines:
 
     def _build_replicas(self, context: Context, restored: Restored) -> None:
         """Construct the machines that repair, retain and verify copies, and the bucket."""
+        self.awaiting: Awaiting = Awaiting(context)
         self.shared_storage = SharedStorage(context)
         self.keep = KeepRules(context)
         self.last_checkpoints = LastCheckpoints(context)
@@ -372,7 +375,12 @@ class Machines:
         self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
         self.backups: Backups = Backups(context, guard=self.guard, retention=self.retention)
         self.earlier: EarlierVersions = EarlierVersions(
-            context, history=self.history, guard=self.guard, retention=self.retention, flags=restored.flags
+            context,
+            history=self.history,
+            guard=self.guard,
+            retention=self.retention,
+            awaiting=self.awaiting,
+            flags=restored.flags,
         )
         self.repair = Repair(context, due_at_backups=self.announcing.due_at_backups)
         self.unsent_versions: UnsentVersions = UnsentVersions(
@@ -426,7 +434,7 @@ class Machines:
             is_reading=self.bucket.is_reading,
         )
         self.needs: DeliveryNeeds = DeliveryNeeds(context, self.choice)
-        self.explainer = Explainer(context, self.shared_storage, self.guard)
+        self.explainer = Explainer(context, self.shared_storage, self.guard, self.awaiting)
         self.fetching = Fetching(context, self.shared_storage)
         self.pending_offers = PendingOffers(restored.flags)
         self.offers = Offers(
@@ -480,7 +488,7 @@ class Machines:
             self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
-            self.announcing, self.batches, self.backups,
+            self.announcing, self.batches, self.backups, self.awaiting,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(

@@ -115,6 +115,7 @@ def _is_known(m: Machines, peer: PeerId) -> bool:
 def _credentials_ended(m: Machines, now: float) -> Out:
     """Handle a revocation: send the revoked peers the proof, and close their links."""
     out = m.membership.credentials_changed(now)
+    m.rules.rescan(now)  # Repair may have been waiting for one of them.
     for peer in m.dialing.peers():
         certificate = m.catalog.certificate(peer)
         proof = None if certificate is None else m.catalog.ended(certificate)

@@ -260,7 +260,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
             out += m.transfer.copy_confirmed(record.key, holder, now)
             m.unsent_versions.recount(record.key)
             m.drain.changed(record.key.hash, now)
-            if m.versions.visible(record.key):
+            if m.versions.visible(record.key) or m.transfer.wanted(record.key):
                 m.backups.holders_changed(record, now)
             out += m.repair.copied(record.key, now)
             m.retention_rules.changed(record, now)

@@ -107,7 +107,7 @@ def greeted(m: Machines, hello: Hello, sender: PeerId, source: Source, now: floa
     if _is_too_old(hello):
         out += m.dialing.hang_up(sender, _TOO_OLD) + on_members.link_gone(m, sender, now)
         return out + m.membership.refused_heard(sender, now)
-    out += m.clock.greeted(sender, now)
+    out += m.clock.greeted(sender, now) + m.awaiting.greeted(sender, now)
     out += m.extensions.greeted(sender, m.clock.wall(now))
     return out + m.anti_entropy.greeted(sender) + m.key_rotation.greeted(sender)
 

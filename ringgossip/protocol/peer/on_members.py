@@ -24,6 +24,8 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.overlay.member_up(notice.peer, notice.boot, now)
     m.earlier.member_up(notice.peer, now)
     m.rules.member_up(notice.peer, now)
+    was_awaited = m.awaiting.member_up(notice.peer)
+    m.backups.member_up(notice.peer, now, was_awaited=was_awaited)
     m.transfer.backlog.member_up(notice.peer, now)
     m.remembered.members_changed(now)
     m.survivors.members_changed(now)
@@ -45,6 +47,7 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.bucket.discovery.member_down(now)
     m.announcing.check_now(now)
     news = m.replica_map.send_all_deferred() + m.batches.member_down(notice.peer)
+    news += m.awaiting.member_down(notice.peer, now)
     return news + access_changed(m, notice.peer, now)
 
 

@@ -131,6 +131,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     was_listed = before is not None and not m.catalog.unlisted(before)
     out = m.expiry.admitted(record, now) + m.series.admitted(record)
     m.retention_rules.changed(record, now)
+    m.awaiting.admitted(record, before, now)
     m.bucket.uploads.changed(record, now)
     m.bucket.kept.check(record, now)
     if before is not None:
@@ -242,6 +243,8 @@ def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
         return m.transfer.want(record, now)
     if m.versions.visible(record.key):
         m.backups.holders_changed(record, now)
+    elif (begun := m.transfer.wanted(record.key)) and m.backups.is_needless(record):
+        return m.transfer.unwant(record.key, now) + m.transfer.discard(begun.root)
     # A full disk stops only downloads that have not begun; running ones already have their space.
     return m.transfer.unwant(record.key, now, running=change.code != "disk")
 

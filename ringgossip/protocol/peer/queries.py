@@ -291,6 +291,7 @@ class Queries(MemberQueries):
             *m.explainer.problems(now),
             *m.quotas.problems(),
             *m.repair.problems(now),
+            *m.awaiting.problems(now),
             *m.drain.problems(now),
             *m.retention.problems(),
             *m.backups.problems(),

@@ -10,6 +10,7 @@ small batches.
 - Kinds that our role wants are pulled immediately. Artifacts that we were chosen to hold wait until
   membership is stable: a node that has just started sees no peers, and would choose itself for everything.
 - A lost member's copies still count for repair during a grace period, because most lost members return.
+  After that, `replicas/awaiting.py` decides for each artifact whether it is safe to wait longer.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -29,6 +30,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
+    DRAINED,
     LEAVING,
     PLANES,
     MemberFacts,
@@ -95,6 +97,7 @@ class Rules:
         would_evict: Callable[[Record], bool] = lambda record: False,
         is_needed: Callable[[Record], bool] = lambda record: False,
         incumbents: Callable[[Record], Incumbents] = lambda record: (),
+        awaited: Callable[[Record], Sequence[PeerId]] = lambda record: (),
         may_volunteer: Callable[[Record], Verdict] = lambda record: YES,
         has_room: Callable[[Record], Verdict] = lambda record: YES,
         choose: Choose | None = None,
@@ -137,12 +140,14 @@ class Rules:
         self._would_evict = would_evict
         self._is_needed = is_needed  # by `deliver:`, whatever `keep:` says (see `delivery_needs`)
         self._incumbents = incumbents
+        self.awaited = awaited  # the absent holders that keep their place (see `replicas/awaiting.py`)
         # These two limit backup copies (see `replicas/backups.py`).
         self._may_volunteer = may_volunteer
         self._has_room = has_room
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
         self.is_leaving = False  # during a drain, and for a while after it
+        self.is_drained = False  # the same, unless that drain is only a stop
         self.overdue_until = 0.0  # Unix seconds by our unconfirmed clock, or 0; see `replicas/expiry.py`
         self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
         self._settled_at = now + timing.first_choice
@@ -197,7 +202,7 @@ class Rules:
         me = self.myself()
         kinds = kinds_of(self._facts.abilities)
         refuses = refusals(me, kinds, self.settings.disk)
-        words = {*self.bucket_ability.split(), LEAVING if self.is_leaving else ""} - {""}
+        words = {*self.bucket_ability.split(), LEAVING * self.is_leaving, DRAINED * self.is_drained} - {""}
         return replace(
             self._facts,
             state=self.settings.state,
@@ -389,6 +394,11 @@ class Rules:
 
     def holders(self, record: Record) -> list[Candidate]:
         """Return the members that pull a version without being asked to."""
+        census = self.census_of(record)
+        return census.holders(record.key.hash, record.origin, self._incumbents(record), self.awaited(record))
+
+    def holders_without_waiting(self, record: Record) -> list[Candidate]:
+        """Like `holders`, with the successors of awaited holders."""
         return self.census_of(record).holders(record.key.hash, record.origin, self._incumbents(record))
 
     def pullers(self, record: Record) -> list[PeerId]:
@@ -520,7 +530,9 @@ class Rules:
             what = "has left" if member.state is MemberState.LEFT else "is lost"
             return No("status", f"{member.name} {what}")
         census = self.census_of(record)
-        verdict = census.wanting(peer, record.key.hash, record.origin, asked, self._incumbents(record))
+        verdict = census.wanting(
+            peer, record.key.hash, record.origin, asked, self._incumbents(record), self.awaited(record)
+        )
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self._is_spared(peer, record):
             return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
         return verdict

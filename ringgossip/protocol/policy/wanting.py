@@ -4,7 +4,8 @@ A peer wants an artifact that it may receive if (a) its role wants the kind or o
 it was chosen as a holder because (a) yields too few copies, or (c) it was requested there. Each peer decides
 locally from the same node metadata, and all reach the same answer: weighted rendezvous hashing needs
 no coordination, and when a member leaves only its copies move. *Incumbents*, which already hold the
-artifact, come before the hash, so nothing moves when a member joins.
+artifact, come before the hash, so nothing moves when a member joins. An absent holder that repair
+waits for (`replicas/awaiting.py`) keeps its place.
 
 Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
@@ -226,8 +227,22 @@ class Census:
         own = {self._by_name[name].place for name in but if name in self._by_name}
         return min(copies, len(self._steady) - len(own & self._steady))
 
-    def chosen(self, key: bytes, origin: str, incumbents: Incumbents = ()) -> Sequence[Candidate]:
+    def may_need_backups(self) -> bool:
+        """Return whether holders might be chosen, even if an author and one more taker did not count."""
+        return len(self._taken) < self.copies + 2 or bool(self._exposed)
+
+    def chosen(
+        self, key: bytes, origin: str, incumbents: Incumbents = (), awaited: Sequence[PeerId] = ()
+    ) -> Sequence[Candidate]:
         """Return the peers chosen to hold the artifact with key hash `key`, best first."""
+        found = self._best(key, origin, incumbents)
+        kept_places = sum(peer not in self._members for peer in awaited)  # The others still count here.
+        if not kept_places:
+            return found
+        held, open_places = dict(incumbents), self.missing(origin) - kept_places
+        return [member for index, member in enumerate(found) if member.peer in held or index < open_places]
+
+    def _best(self, key: bytes, origin: str, incumbents: Incumbents) -> Sequence[Candidate]:
         missing = self.missing(origin)
         home = self._by_name.get(origin)
         exposed_zone = home.zone if home is not None and home.zone in self._exposed else ""
@@ -263,7 +278,9 @@ class Census:
         """Return whether no node outside a zone takes this kind, and no lasting one there may hold it."""
         return zone in self._confined
 
-    def holders(self, key: bytes, origin: str, incumbents: Incumbents = ()) -> list[Candidate]:
+    def holders(
+        self, key: bytes, origin: str, incumbents: Incumbents = (), awaited: Sequence[PeerId] = ()
+    ) -> list[Candidate]:
         """Return all peers that should pull the artifact: one per shared disk, and never the origin."""
         home = self._by_name.get(origin)
         takers = [
@@ -273,10 +290,16 @@ class Census:
             and self._puller(member, key) is member
             and (member.storage_group is None or home is None or member.place != home.place)
         ]
-        return [*takers, *self.chosen(key, origin, incumbents)]
+        return [*takers, *self.chosen(key, origin, incumbents, awaited)]
 
     def wanting(
-        self, me: PeerId, key: bytes, origin: str, asked: bool = False, incumbents: Incumbents = ()
+        self,
+        me: PeerId,
+        key: bytes,
+        origin: str,
+        asked: bool = False,
+        incumbents: Incumbents = (),
+        awaited: Sequence[PeerId] = (),
     ) -> Wanted | Verdict:
         """Return why member `me` wants an artifact, or why not. `asked`: it was requested there."""
         own = self._members[me]
@@ -293,7 +316,7 @@ class Census:
             return Wanted("asked", f"{own.name} was asked to get it, by a user there or another peer")
         if self._takes(own):
             return self._wanting_as_taker(own, key)
-        return self._wanting_as_backup(own, key, origin, incumbents)
+        return self._wanting_as_backup(own, key, origin, incumbents, awaited)
 
     def _wanting_as_taker(self, own: Candidate, key: bytes) -> Wanted | Verdict:
         puller = self._puller(own, key)
@@ -306,12 +329,12 @@ class Census:
         return self._by_role[own.peer]
 
     def _wanting_as_backup(
-        self, own: Candidate, key: bytes, origin: str, incumbents: Incumbents
+        self, own: Candidate, key: bytes, origin: str, incumbents: Incumbents, awaited: Sequence[PeerId]
     ) -> Wanted | Verdict:
-        holders = self.holders(key, origin, incumbents)
+        holders = self.holders(key, origin, incumbents, awaited)
         sharing = next((member for member in holders if member.place == own.place), None)
         if sharing is own:
-            if own in self.chosen(key, origin, incumbents)[self.missing(origin) :]:
+            if own in self.chosen(key, origin, incumbents, awaited)[self.missing(origin) :]:
                 which = f"a copy outside the zone of {origin}"
             elif self.copies == 1:
                 which = "the copy that is wanted"

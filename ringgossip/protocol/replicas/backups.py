@@ -4,6 +4,7 @@ The machine's own work comes first.
 
 - A backup copy is taken only if the disk stays within the limits of `disk:` afterwards.
 - A node that has just started first learns what the others hold, so that it takes nothing that has enough.
+- A first copy that has become needless, because a holder has returned, is cancelled and deleted.
 - A *surplus* copy is one for which this node is no longer chosen. The choice prefers the holders of the
   latest versions (`policy/wanting.py`), so the most outdated copy is the one that goes.
 - When the disk passes its limits, or a wanted file does not fit, backup copies go, the largest first. Spares
@@ -19,6 +20,7 @@ from typing import Final
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.text import bytes_text, count_text
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
@@ -47,6 +49,7 @@ class Backups:
         self._guard = guard
         self._retention = retention
         self._learn_at = context.started_at + context.settings.replicas.first_choice  # NEVER once we know
+        self._learn_until = context.started_at + _LEARNING
         self._unmeasured = 0  # bytes stored since the last reading of the disk
         self._refused: dict[str, int] = {}  # kind -> the fewest bytes for which we had no room
         self._to_check: dict[ArtifactKey, None] = {}  # artifacts whose holders have changed
@@ -79,6 +82,16 @@ class Backups:
             "disk", f"a backup copy of {bytes_text(record.size)} would leave {name} too little disk space"
         )
 
+    def is_needless(self, record: Record) -> bool:
+        """Return whether we would make a backup copy of an artifact whose holders are complete without us."""
+        rules, placement = self._rules, self._context.placement
+        if not rules.is_backup_copy(record) or self._context.me in rules.pullers(record):
+            return False
+        others = placement.staying(peer for peer, _ in placement.incumbents(record) if peer != record.signer)
+        copies = len({holder.place for holder in others}) + len(rules.awaited(record))
+        is_held = bool(placement.staying(placement.confirmed(record)))  # A drain may be handing it to us.
+        return is_held and copies >= max(1, rules.settings.copies_of(record.kind))
+
     def _growth(self, record: Record) -> int:
         """Return how much more space the artifact takes once this version is complete."""
         return max(0, record.size - sum(held.size for held in self._versions.replaced_by(record)))
@@ -105,6 +118,19 @@ class Backups:
         if record.key not in self._to_check and self._rules.is_backup_copy(record):
             self._to_check[record.key] = None
             self._check_at = min(self._check_at, now + _SETTLE)
+
+    def member_up(self, peer: PeerId, now: float, *, was_awaited: bool) -> None:
+        """Stop making the copies that were to replace those of a member that has returned."""
+        context = self._context
+        if was_awaited and not context.replica_map.knows_holdings(peer):
+            # We started during its absence. Until it lists its copies, they would seem to be missing.
+            self._learn_at, self._learn_until = min(self._learn_at, now + _LEARNING_POLL), now + _LEARNING
+        for key in self._rules.asked():
+            if self._versions.visible(key) or not context.replica_map.has_any_version(peer, key.hash):
+                continue
+            if (newest := context.catalog.get(key)) is not None and self.is_needless(newest):
+                self._rules.forget(key)  # Another node's repair or stop has requested it.
+                self._rules.rescan(now)
 
     def removed(self, removal: RemoveCopy, now: float) -> None:
         """Handle the removal of an artifact's visible version."""
@@ -163,6 +189,9 @@ class Backups:
         held = self._versions.held(key)
         if self._context.me in self._rules.pullers(newest):
             return [WantChanged(newest, True, "")] if not held and self._rules.wants_now(newest, now) else []
+        if not held:
+            is_begun = self._context.transfer.wanted(key) is not None and not self._rules.is_asked(newest)
+            return [WantChanged(newest, False, "not_wanted")] if is_begun and self.is_needless(newest) else []
         if not self._rules.settings.copies_of(key.kind):
             return []  # No node is ever chosen, so this copy has another reason.
         if now < self._released.get(key, -NEVER) + _COOLDOWN:
@@ -209,7 +238,7 @@ class Backups:
         context = self._context
         others = [peer for peer in context.membership.alive() if peer != context.me]
         is_informed = bool(others) and all(map(context.replica_map.knows_holdings, others))
-        if is_informed or now >= context.started_at + _LEARNING:
+        if is_informed or now >= self._learn_until:
             self._learn_at = NEVER
             self._rules.rescan(now)
         else:

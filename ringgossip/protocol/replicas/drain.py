@@ -198,12 +198,12 @@ class Drain:
                 self.changed(key_hash_of(entry), now)
         return out
 
-    def set_leaving(self, is_leaving: bool, now: float) -> Out:
-        """Begin or cease to be leaving, and advertise it."""
-        was_leaving, self._rules.is_leaving, self._stays_at = self._rules.is_leaving, is_leaving, NEVER
-        if was_leaving == is_leaving:
-            return []
-        return self._context.membership.change_facts(self._rules.facts(), now)
+    def set_leaving(self, is_leaving: bool, now: float, *, is_brief: bool = False) -> Out:
+        """Begin or cease to be leaving, and advertise it. After a brief drain, the others expect us back."""
+        rules, before = self._rules, self._rules.facts()
+        rules.is_leaving, self._stays_at = is_leaving, NEVER
+        rules.is_drained = is_leaving and (rules.is_drained or not is_brief)
+        return [] if rules.facts() == before else self._context.membership.change_facts(rules.facts(), now)
 
     def problems(self, now: float) -> list[Problem]:
         """Return a note while this node is leaving."""

@@ -27,6 +27,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import rendezvous, selects
+from ringgossip.protocol.replicas.awaiting import Awaiting
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -92,6 +93,7 @@ class EarlierVersions:
         history: History,
         guard: Guard,
         retention: Retention,
+        awaiting: Awaiting,
         flags: flag_rows.FlagRows,
     ) -> None:
         self._me = context.membership.me
@@ -107,6 +109,7 @@ class EarlierVersions:
         self._history = history
         self._guard = guard
         self._retention = retention
+        self._awaiting = awaiting
         self._had = flag_rows.removed_versions(flags)
         self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
         self._answers: dict[bytes, _Answers] = {}  # by entry
@@ -250,7 +253,8 @@ class EarlierVersions:
             if self._is_responsible_for(record):
                 self._below += self._shortage(record)
                 if offered < _MAX_OFFERS:
-                    offers = self._offer(record, newest, self._wanted(record), now)
+                    copies = self._wanted(record) - len(self._awaiting.holders_of_earlier(record))
+                    offers = self._offer(record, newest, copies, now)
                     offered += bool(offers)
                     out += offers
             if is_replicated(record):

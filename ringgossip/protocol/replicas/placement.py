@@ -258,6 +258,10 @@ class Placement:
         """Return the number of other failure domains that hold this or a later version."""
         return len(self._places(record))
 
+    def awaited_copies(self, record: Record) -> int:
+        """Return the number of awaited holders that `copies` leaves out."""
+        return sum(not self._rules.is_remembered(peer) for peer in self._rules.awaited(record))
+
     def is_lasting(self, peer: PeerId) -> bool:
         """Return whether a member is known and not ephemeral."""
         candidate = self._rules.candidate(peer)
@@ -407,17 +411,18 @@ class Placement:
             return None
         return author if may_push(self._rules.myself(), author, record.kind) else None
 
-    def offer_to_spots(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
-        """Offer a version to the chosen spots that repair skips, because a caller waits for `copies`."""
-        chosen = self._rules.holders(record)
-        alive = [
-            member.peer
-            for member in chosen
-            if member.peer in self._membership.alive() and member.peer != self._me
-        ]
-        spots = [peer for peer in alive if peer not in tried and self._is_spot(peer, record.kind)]
+    def offer_to_skipped(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
+        """Offer a version to the nodes that repair skips, because a caller waits for `copies`.
+
+        Those are the chosen spots, and the successors of awaited holders.
+        """
+        chosen = self._rules.holders_without_waiting(record)
+        alive = self.living(member.peer for member in chosen if member.peer != self._me)
+        pullers = self._rules.pullers(record)
+        untried = (peer for peer in alive if peer not in tried)
+        skipped = [peer for peer in untried if peer not in pullers or self._is_spot(peer, record.kind)]
         out: Out = []
-        for peer in spots[: max(0, copies - len(alive) + len(spots))]:
+        for peer in skipped[: max(0, copies - len(alive) + len(skipped))]:
             tried[peer] = None
             out += self.offer_to(peer, record, insist=True)
         return out
@@ -431,7 +436,8 @@ class Placement:
         if origin is None or not origin.zone or not self._rules.settings.copies_of(record.kind):
             return []
         alive = self._membership.alive()
-        holders = (peer for peer in self.holders(record) if peer in alive or self._rules.is_remembered(peer))
+        holders = [peer for peer in self.holders(record) if peer in alive or self._rules.is_remembered(peer)]
+        holders += self._rules.awaited(record)
         if any(
             member is not None and member.is_outside(origin.zone)
             for member in map(self._rules.candidate, holders)

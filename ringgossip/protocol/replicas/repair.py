@@ -30,6 +30,8 @@ from ringgossip.strategies import Plan
 # peer is downloading a version, and it has no copy after half a cycle or too few after two cycles, it is
 # offered to any eligible linked peer. The chosen holders then download it from there.
 #
+# A copy that an awaited holder has (`awaiting.py`) is listed as missing, but causes no offer and no alarm.
+#
 # This peer repairs another node's artifact only if that node is gone and no live holder has a smaller peer
 # id, so exactly one holder is responsible.
 #
@@ -54,7 +56,13 @@ class _Item:
     quality: float | None
     tried: dict[PeerId, None] = field(default_factory=dict)
     offered_at: float = -NEVER
+    awaited_at: float = -NEVER  # when a scan last found that all missing copies are on awaited holders
     copied_at: float = -NEVER  # when another node last had, or confirmed, any version of the artifact
+
+    @property
+    def overdue_since(self) -> float:
+        """Since when repair should have been making copies."""
+        return max(self.since, self.awaited_at)
 
 
 class Repair:
@@ -127,11 +135,22 @@ class Repair:
         if copies >= placement.wanted(record):
             self._items.pop(key, None)
             return None
-        if item is None or item.record != record:
+        if item is None:
+            item = self._items[key] = _Item(record, now, copies, quality_of(record), copied_at=now)
+        elif item.record != record:
             # A new version of an under-replicated artifact inherits how long that has lasted.
-            since, copied_at = (now, now) if item is None else (item.since, item.copied_at)
-            item = self._items[key] = _Item(record, since, copies, quality_of(record), copied_at=copied_at)
+            item.record, item.quality = record, quality_of(record)
+            item.tried, item.offered_at = {}, -NEVER
+        if not self._to_make(item):
+            item.awaited_at = now
         return item
+
+    def _to_make(self, item: _Item) -> int:
+        """Return how many copies repair has to make now. The urgent copies of a plan wait for no holder."""
+        record, placement = item.record, self._placement
+        wanted = placement.wanted(record)
+        urgent = min(wanted, self._rules.plan(record.kind).copies)
+        return max(0, max(urgent, wanted - placement.awaited_copies(record)) - item.copies)
 
     def _has_author_moved_on(self, record: Record) -> bool:
         """Return whether a living author holds a later, routine version whose record has yet to reach us."""
@@ -172,14 +191,13 @@ class Repair:
             plan = self._rules.plan(item.record.kind)
             if offered >= _MAX_OFFERS_PER_CYCLE or plan.interval == NEVER:
                 continue
-            if now < item.offered_at + 0.9 * plan.interval:
+            if now < item.offered_at + 0.9 * plan.interval or not (missing := self._to_make(item)):
                 continue
             offered += 1
             item.tried.clear()
             item.offered_at = now
             urgent = plan.copies - item.copies
             if self._out_of_reach(item, plan, now):
-                missing = self._placement.wanted(item.record) - item.copies
                 out += self._placement.offer(item.record, missing, item.tried, insist=True, linked=True)
             elif urgent > 0:
                 out += self._placement.offer(item.record, urgent, item.tried, insist=True)
@@ -203,7 +221,10 @@ class Repair:
     def _out_of_reach(self, item: _Item, plan: Plan, now: float) -> bool:
         """Return whether the chosen holders seem unable to download this version."""
         timeout = plan.interval * (_OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE)
-        return now >= item.since + timeout and not self._serving.is_pulled(item.record.root)
+        # The first copy of a live database takes many versions, and stays with the one that it began with.
+        held = self._versions.claims(item.record.key)
+        is_pulled = any(self._serving.is_pulled(version.root) for version in held)
+        return now >= item.overdue_since + timeout and not is_pulled
 
     def _in_order(self, now: float) -> list[_Item]:
         """Return the under-replicated versions, the most endangered first."""
@@ -220,7 +241,7 @@ class Repair:
         timeout = self._settings.alarm_after * self._interval()
         for kind in KINDS:
             most = self._expected(kind)
-            ages = [now - item.since for item in self._short(kind, most)]
+            ages = [now - item.overdue_since for item in self._short(kind, most)]
             if ages and max(ages) >= timeout and kind not in self._alarmed:
                 out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))
                 self._alarmed[kind] = most
@@ -257,7 +278,9 @@ class Repair:
 
     def missing_copies(self, now: float) -> list[float]:
         """Return the age of each shortage of copies, except where the cluster is too small for more."""
-        return [now - item.since for kind in KINDS for item in self._short(kind, self._expected(kind))]
+        return [
+            now - item.overdue_since for kind in KINDS for item in self._short(kind, self._expected(kind))
+        ]
 
     def _expected(self, kind: str) -> int:
         """Return the most copies to expect: what the cluster can hold; at least one, unless we are alone."""
@@ -267,7 +290,8 @@ class Repair:
 
     def _short(self, kind: str, most: int) -> list[_Item]:
         """Return the under-replicated items of a kind that have fewer than `most` copies."""
-        return [item for item in self._items.values() if item.record.kind == kind and item.copies < most]
+        short = (item for item in self._items.values() if item.record.kind == kind and item.copies < most)
+        return [item for item in short if self._to_make(item)]
 
     def _clear_alarm(self, kind: str) -> Out:
         if kind not in self._alarmed or self._short(kind, self._alarmed[kind]):

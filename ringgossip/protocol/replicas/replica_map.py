@@ -464,6 +464,12 @@ class ReplicaMap:
         book = self._books.get(peer)
         return book is not None and bool(self._holders_of(record) & 1 << book.slot)
 
+    def has_any_version(self, peer: PeerId, key_hash: bytes) -> bool:
+        """Return whether a peer holds some version of an artifact."""
+        book = self._books.get(peer)
+        entries = self._by_key.get(key_hash, ())
+        return book is not None and any(self._versions[entry] >> book.slot & 1 for entry in entries)
+
     def confirmed(self, record: Record) -> list[PeerId]:
         """Return the peers that hold this or a later version of the artifact.
 

@@ -24,6 +24,7 @@ from ringgossip.protocol.download.supply import NO_HOLDER
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
 from ringgossip.protocol.policy.wanting import Wanted
 from ringgossip.protocol.policy.weights import push_weight
+from ringgossip.protocol.replicas.awaiting import Awaiting
 from ringgossip.protocol.replicas.claims import Claim, blocking, claims_text
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
@@ -110,12 +111,15 @@ def _why_held(record: Record, claims: Claim) -> str:
 class Explainer:
     """Read-only queries that explain the state of a single artifact."""
 
-    def __init__(self, context: Context, shared_storage: SharedStorage, guard: Guard) -> None:
+    def __init__(
+        self, context: Context, shared_storage: SharedStorage, guard: Guard, awaiting: Awaiting
+    ) -> None:
         self._me = context.membership.me
         self._catalog = context.catalog
         self._inventory = context.inventory
         self._versions = context.versions
         self._guard = guard
+        self._awaiting = awaiting
         self._membership = context.membership
         self._name_of = context.membership.name_of
         self._breakers = context.breakers
@@ -159,6 +163,7 @@ class Explainer:
         else:
             sentences = self._about_node(record, standing, obstacles, now)
             sentences += self._about_copies(record, standing, obstacles, holders)
+            sentences.append(self._awaiting.explanation(self._placement.current(record) or record, now))
             sentences += self._about_sending(standing, obstacles)
         visible = self._versions.visible(key) if is_local else None
         claims = Claim.NONE if visible is None else self._guard.claims(visible, now)

@@ -1,0 +1,266 @@
+"""Absent holders that repair waits for, because a reboot is cheaper than another copy of every database.
+
+A holder that has stopped or was lost is *awaited* for `repair_after_seconds`, while the artifact is safe:
+
+    living disks that have it    absent holders that are awaited
+    one                          none
+    two                          one
+    three or more                all
+
+The author's disk counts, and so does a backup copy at its usual distance. An absent author needs no
+successor, so it is no absent holder. No peer waits for a holder that is ephemeral, drained or revoked.
+
+Waiting only delays the choice of a new holder. Receipts, drains and removals never consult this module.
+
+A node that starts during an absence has never heard what the absent member holds, and would take its place.
+So each other holder sends it an `AbsentHolder` with the artifacts that the two have in common.
+"""
+
+from collections.abc import Collection, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from ringgossip._base.text import count_text, names_text, seconds_text, utc_text
+from ringgossip.content.descent import descent
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import LINK, NEVER, Out, Send
+from ringgossip.protocol.membership.node_metadata import AWAITS, DRAINED
+from ringgossip.wire.messages import ABSENT_KEY_BYTES, MAX_ABSENT_KEYS, AbsentHolder
+
+# Beyond these limits reports are ignored, which at worst costs a needless copy.
+_MAX_REPORTED_MEMBERS: Final = 256
+_MAX_REPORTED_KEYS: Final = 200_000
+
+
+def max_awaited(living_disks: int, absent_disks: int) -> int:
+    """Return for how many of its absent holders an artifact can wait."""
+    if living_disks >= 3:
+        return absent_disks
+    return min(absent_disks, 1) if living_disks == 2 else 0
+
+
+@dataclass(slots=True)
+class _Absence:
+    since: float
+    reported: set[bytes] = field(default_factory=set)  # what other members say it holds; see `_short_key`
+
+
+class Awaiting:
+    """The state machine that times absences, and says which absent holders keep their place."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._membership = context.membership
+        self._rules = context.rules
+        self._replica_map = context.replica_map
+        self._absences: dict[PeerId, _Absence] = {}
+        self._distance = _UsualDistance(context.settings.routine.spread_within, context.started_at)
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def holders(self, record: Record) -> list[PeerId]:
+        """Return the awaited holders of an artifact whose current version this is, one for each disk."""
+        if not self._absences:
+            return []
+        held = dict(self._context.placement.incumbents(record))
+        due = self._distance.due(record)
+        return self._awaited(record, held, (peer for peer, sequence in held.items() if sequence >= due))
+
+    def holders_of_earlier(self, record: Record) -> list[PeerId]:
+        """Like `holders`, for an earlier version that we hold, and for which no other can stand in."""
+        holders = [*self._replica_map.holders(record), self._context.me]
+        return self._awaited(record, holders, holders)
+
+    def _awaited(
+        self, record: Record, holders: Collection[PeerId], up_to_date: Iterable[PeerId]
+    ) -> list[PeerId]:
+        key = _short_key(record.key.hash)
+        absent = {
+            self._disk_of(peer): peer
+            for peer, absence in self._absences.items()
+            if peer in holders or key in absence.reported
+            if peer != record.signer and self._may_return(peer)
+        }
+        if not absent:
+            return []
+        living = set(map(self._disk_of, self._context.placement.living(up_to_date)))
+        # A player was given back ten minutes ago, and the trainer reboots now: the trainer is the better bet.
+        missed = sorted((peer for disk, peer in absent.items() if disk not in living), key=self._until)[::-1]
+        return missed[: max_awaited(len(living), len(missed))]
+
+    def _disk_of(self, peer: PeerId) -> Hashable:
+        candidate = self._rules.candidate(peer)
+        return peer if candidate is None else candidate.place
+
+    def _may_return(self, peer: PeerId) -> bool:
+        """Return whether a member is absent, and nothing shows that it has gone for good."""
+        if peer in self._membership.alive():
+            return False
+        member = self._membership.member(peer)
+        if member is not None and (member.facts.ephemeral or DRAINED in member.facts.abilities):
+            return False
+        certificate = self._context.catalog.certificate(peer)
+        return certificate is None or self._context.catalog.ended(certificate) is None
+
+    def _until(self, peer: PeerId) -> float:
+        return self._absences[peer].since + self._rules.settings.repair_after_seconds
+
+    # --- for people -------------------------------------------------------------------------------
+
+    def explanation(self, record: Record, now: float) -> str:
+        """Return a sentence on who is awaited for an artifact, and until when; empty if no node is."""
+        awaited = self._missed(record)
+        return f"Repair waits for {self._names_and_times(awaited, now)}." if awaited else ""
+
+    def problems(self, now: float) -> list[Problem]:
+        """Return a note while repair waits for other holders of our copies."""
+        held = self._context.versions.all_visible() if self._absences else ()
+        missed = [awaited for awaited in map(self._missed, held) if awaited]
+        if not missed:
+            return []
+        peers = dict.fromkeys(peer for awaited in missed for peer in awaited)
+        artifacts = count_text(len(missed), "artifact")
+        text = f"the repair of {artifacts} waits for {self._names_and_times(peers, now)}"
+        return [problem("holders_awaited", text, "to copy them sooner, lower `repair_after_seconds`")]
+
+    def _missed(self, record: Record) -> list[PeerId]:
+        """Return the awaited holders, unless the artifact has enough copies without them."""
+        awaited, placement = self.holders(record), self._context.placement
+        if not awaited or self._context.catalog.is_unlisted(record.key):
+            return []
+        living = placement.living(peer for peer, _ in placement.incumbents(record) if peer != record.signer)
+        is_short = len(set(map(self._disk_of, living))) < self._rules.settings.copies_of(record.kind)
+        return awaited if is_short else []
+
+    def _names_and_times(self, peers: Iterable[PeerId], now: float) -> str:
+        def describe(peer: PeerId) -> str:
+            left = max(0.0, self._until(peer) - now)
+            until = utc_text(self._context.clock.wall(now) + left)
+            return f"{self._membership.name_of(peer)} until {until} (in {seconds_text(left)})"
+
+        return names_text(sorted(map(describe, peers)))
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def member_down(self, peer: PeerId, now: float) -> Out:
+        """Begin an absence. A node that started a moment ago may not know this member's holdings yet."""
+        if not self._rules.settings.repair_after_seconds or not self._may_return(peer):
+            return []
+        self._absences.setdefault(peer, _Absence(now)).since = now
+        return self._report([peer], self._context.dialing.peers(), now)
+
+    def member_up(self, peer: PeerId) -> bool:
+        """End an absence; return whether there was one."""
+        return self._absences.pop(peer, None) is not None
+
+    def admitted(self, record: Record, before: Record | None, now: float) -> None:
+        """Handle an artifact's next record."""
+        if before is not None and KINDS[record.kind].live:
+            self._distance.admitted(record, before, now)
+
+    def greeted(self, peer: PeerId, now: float) -> Out:
+        """Report the absences to a newly linked peer."""
+        return self._report(filter(self._may_return, self._absences), [peer], now)
+
+    def _report(self, absent: Iterable[PeerId], recipients: Iterable[PeerId], now: float) -> Out:
+        members = filter(None, map(self._membership.member, recipients))
+        able = [member.peer for member in members if member.is_live and AWAITS in member.facts.abilities]
+        out: Out = []
+        for peer in absent if able else ():
+            if keys := self._keys_in_common(peer):
+                report = AbsentHolder(peer, int(now - self._absences[peer].since), b"".join(keys))
+                out += [Send(recipient, report, LINK) for recipient in able]
+        return out
+
+    def _keys_in_common(self, peer: PeerId) -> list[bytes]:
+        """Return the artifacts that we and an absent member hold, and that need chosen holders."""
+        reported, rules = self._absences[peer].reported, self._rules
+        common = [
+            record
+            for record in self._context.versions.all_visible()
+            if self._replica_map.has_any_version(peer, record.key.hash)
+            or _short_key(record.key.hash) in reported
+            if rules.census_of(record).may_need_backups()
+        ]
+        common.sort(key=lambda record: -record.size)
+        return [_short_key(record.key.hash) for record in common[:MAX_ABSENT_KEYS]]
+
+    def reported(self, report: AbsentHolder, now: float) -> Out:
+        """Learn of an absence from another holder, unless we have heard the absent member ourselves."""
+        peer = PeerId(report.peer)
+        if self._replica_map.knows_holdings(peer) or self._is_full(peer):
+            return []
+        if report.seconds >= self._rules.settings.repair_after_seconds:
+            return []
+        absence = self._absences.setdefault(peer, _Absence(now - report.seconds))
+        starts = range(0, len(report.keys), ABSENT_KEY_BYTES)
+        keys = {report.keys[start : start + ABSENT_KEY_BYTES] for start in starts}
+        if not keys <= absence.reported:
+            absence.reported |= keys
+            self._rules.rescan(now)
+        return []
+
+    def _is_full(self, peer: PeerId) -> bool:
+        if peer not in self._absences and len(self._absences) >= _MAX_REPORTED_MEMBERS:
+            return True
+        return sum(len(absence.reported) for absence in self._absences.values()) >= _MAX_REPORTED_KEYS
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Have new holders chosen in place of those that have not returned in time."""
+        self._distance.wake(now)
+        for peer in [peer for peer in self._absences if now >= self._until(peer)]:
+            del self._absences[peer]
+            self._rules.rescan(now)
+        return []
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return min([self._distance.period_ends_at, *map(self._until, self._absences)])
+
+
+def _short_key(key_hash: bytes) -> bytes:
+    return key_hash[:ABSENT_KEY_BYTES]
+
+
+class _UsualDistance:
+    """How far the copy of a growing file may be behind: the versions of this period and the one before.
+
+    A backup holder skips versions, and we hear of its copy late. One whose disk has been full for an hour
+    lacks an hour of games, and must not count.
+    """
+
+    def __init__(self, period: float, now: float) -> None:
+        self._period = period
+        self.period_ends_at = now + period
+        self._is_first_period = True  # We do not know how old the versions from before our start are.
+        # For the artifacts that have grown in each period, their sequence when it began.
+        self._current: dict[ArtifactKey, int] = {}
+        self._previous: dict[ArtifactKey, int] = {}
+
+    def due(self, record: Record) -> int:
+        """Return the lowest sequence that counts as a copy of this version."""
+        if not KINDS[record.kind].live:
+            return record.sequence
+        return min(self._previous.get(record.key, self._at_period_start(record)), record.sequence)
+
+    def _at_period_start(self, record: Record) -> int:
+        return self._current.get(record.key, 0 if self._is_first_period else record.sequence)
+
+    def admitted(self, record: Record, before: Record, now: float) -> None:
+        if descent(before, record).is_separate:
+            self._previous.pop(record.key, None)  # The file was begun again.
+            self._current[record.key] = record.sequence
+        self._current[record.key] = self._at_period_start(before)
+        self.period_ends_at = min(self.period_ends_at, now + self._period)
+
+    def wake(self, now: float) -> None:
+        if now >= self.period_ends_at:
+            self._is_first_period = False
+            self._previous, self._current = self._current, {}
+            self.period_ends_at = now + self._period if self._previous else NEVER
