@@ -174,6 +174,8 @@ class RoutineSettings:
     interval: Seconds = 60.0  # between two batches, and so between two updates of a backup copy
     # A node that wants a file is current while it lacks nothing older than this. Several times the usual lag.
     current_within: Seconds = 10.0
+    # Between two updates of a backup copy while no such node is current. It bounds the games at risk.
+    fallback_interval: Seconds = 15.0
 
     @property
     def spread_within(self) -> float:

@@ -719,7 +719,7 @@ class GetChunks(Message):
     holds several chunks (`content/runs.py`).
 
     `referred` counts how often this holder has referred the requester to other peers that then delivered too
-    little of this content.
+    little of this content. `is_update` says that the requester lacks only a small change, which goes first.
     """
 
     request: Request
@@ -729,6 +729,7 @@ class GetChunks(Message):
     compressed: bool = False
     bases: Bases = b""
     referred: Annotated[int, Whole(2)] = 0
+    is_update: bool = False
 
     def base_of(self, index: int) -> bytes:
         """Return the hash of the requester's delta base for chunk `index`, or empty if it has none."""

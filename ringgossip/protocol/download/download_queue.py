@@ -115,12 +115,16 @@ class DownloadQueue:
             heappop(heap)
         return None
 
-    def take(self, kind: str) -> Entry:
-        """Remove and return the next entry of a kind, whose queue must not be empty."""
+    def take(self, kind: str, *, may_be_oldest: bool = True) -> Entry:
+        """Remove and return the next entry of a kind, whose queue must not be empty.
+
+        Without `may_be_oldest`, the slot is one that only the first rank has earned.
+        """
         self.first_rank(kind)
-        self._turns[kind] = turn = (self._turns[kind] + 1) % _OLDEST_EVERY
+        self._turns[kind] += 1
         entries = self._entries[kind]
-        if not turn:
+        if may_be_oldest and self._turns[kind] >= _OLDEST_EVERY:
+            self._turns[kind] = 0
             return entries.pop(next(iter(entries)))
         entry = heappop(self._heaps[kind])
         self._clocks[kind, entry[0], entry[1]] = entry[2]
@@ -189,12 +193,14 @@ class RetryBackoff:
             else []
         )
 
-    def take(self, due: float = NEVER, fitting: int | None = None) -> list[Record]:
-        """Remove and return the versions that are due by `due` and no larger than `fitting` bytes."""
+    def take(
+        self, due: float = NEVER, fitting: int | None = None, key: ArtifactKey | None = None
+    ) -> list[Record]:
+        """Remove and return the versions that are due by `due`, fit into `fitting` bytes, and have `key`."""
         found = [
             record
             for when, record, _ in self.waiting.values()
-            if when <= due and (fitting is None or record.size <= fitting)
+            if when <= due and (fitting is None or record.size <= fitting) and key in (None, record.key)
         ]
         for record in found:
             del self.waiting[record.key]

@@ -74,7 +74,7 @@ class Lifecycle:
                 and self._slots.has_room(kind)
                 and len(postponed) < 64
             ):
-                entry = self._backlog.queue.take(kind)
+                entry = self._backlog.queue.take(kind, may_be_oldest=self._slots.has_regular_slot())
                 record = entry[-1]
                 if not self._supply.is_served(record, holders := self._supply.candidates(record), now):
                     self._backlog.await_source(record, holders, now)
@@ -126,7 +126,8 @@ class Lifecycle:
         return max([pull.last_progress, *(source.last_progress for source in answering)])
 
     def _start(self, record: Record, urgency: float, now: float) -> Out:
-        pull = Pull(record, self._rules.rank(record), now, urgency, last_progress=now)
+        lane = self._rules.lane(record)
+        pull = Pull(record, self._rules.rank(record, lane), now, urgency, lane, last_progress=now)
         pull.from_bucket = self._supply.from_bucket(record)
         self._slots.add(pull)
         if self._inventory.holds_content(record):
@@ -138,6 +139,11 @@ class Lifecycle:
                 self._supply.name_of(peer) == record.origin or self._supply.confirmed(peer, record)
             )
         return [*self.delete_partials(self._backlog.quotas.begin(record)), Reserve(record)]
+
+    def settle_lane(self, pull: Pull) -> None:
+        """Replace the estimated lane, now that the missing chunks are known. `VACUUM` changes them all."""
+        pull.lane = self._rules.lane(pull.record, pull.bytes_to_fetch())
+        self._slots.set_rank(pull, self._rules.rank(pull.record, pull.lane))
 
     def _needs_proof(self, record: Record) -> bool:
         """Return whether a record's root might be that of content which its origin may not read."""

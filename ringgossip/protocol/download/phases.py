@@ -123,6 +123,7 @@ class Phases:
         if pull is None or pull.phase is not Phase.PREPARING:
             return []
         pull.begin(have, copying, now)
+        self._lifecycle.settle_lane(pull)
         record = pull.record
         self._inventory.partial[root] = (record, pull.have)
         self._inventory.elsewhere[root] = pull.holders

@@ -13,6 +13,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.chunk_picker import Availability
 from ringgossip.protocol.links.connections import nearest
+from ringgossip.protocol.policy.weights import Lane
 
 # The most partial holders (peers downloading the same content) to request from at once. Without a limit, each
 # upload queue is as long as the cluster is large, and most chunks are hedged and arrive twice. With 8, a
@@ -76,6 +77,7 @@ class Pull:
     rank: int  # download priority; a lower rank is served first
     started_at: float
     urgency: float = 1.0  # weight within a rank: twice the weight gets twice the bytes
+    lane: Lane = Lane.BULK
     phase: Phase = Phase.RESERVING
     builder: ManifestBuilder | None = None
     manifest: Manifest | None = None
@@ -303,6 +305,10 @@ class Pull:
         if not self.verified:
             return bool(self.holders)
         return any(holding == ALL or holding & self.needed for holding in self.holders.values())
+
+    def bytes_to_fetch(self) -> int:
+        """Return the bytes of the chunks that have yet to be requested."""
+        return min(self.record.size, self.needed.bit_count() * self.record.chunk_size)
 
     def bytes_done(self) -> int:
         """Return the bytes stored so far, for progress reports."""

@@ -4,6 +4,9 @@ Each source has a request window of what its link delivers in a quarter of a sec
 sources share one budget of bytes in flight and one token bucket.
 
 - **Source selection**: a slow or misbehaving source gets requests only for chunks that no better source has.
+- **Small before bulk**: only requests of the same or a better rank count against a download's window, so a
+  new game is requested at once. Within a rank the oldest download goes first. Bulk always keeps one request
+  beside the small downloads that overtake it.
 - **Hedged requests**: an idle source with nothing new to offer gets requests for chunks that are overdue from
   other sources. A chunk is *queued* until its first byte arrives; then it has *begun*.
 - **Fairness**: when our downlink is the bottleneck, the most urgent download goes first, whichever peer has
@@ -32,6 +35,7 @@ from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.weights import Lane
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 from ringgossip.wire.messages import CancelChunks, GetChunks, GetPages
@@ -199,6 +203,12 @@ class RequestScheduler:
         """Return the bytes requested and not yet stored."""
         return sum(map(_outstanding, self.engaged.values()))
 
+    def awaits_turn(self, pull: Pull, now: float) -> bool:
+        """Return whether an idle download has a holder that answers, so that it only waits behind others."""
+        missing = ~pull.have.as_int()
+        useful = (peer for peer, chunks in pull.holders.items() if not pull.verified or chunks & missing)
+        return any(self.sources[peer].is_answering(now) for peer in useful) and len(self._pulls) > 1
+
     def _in_turn(self, now: float) -> list[Pull]:
         """Return the downloads by urgency; periodically a starved one is moved to the front."""
         # Skip a single-chunk download that has nothing left to request: its manifest page is already
@@ -235,7 +245,7 @@ class RequestScheduler:
         pulls = self._in_turn(now)
         # Consider only holders: in a large cluster they are a small part of the sources.
         holders = {peer: None for pull in pulls if pull.phase in ASKING for peer in pull.holders}
-        ready = [source for peer in holders if self._is_ready(source := self.sources[peer], now)]
+        ready = self._refresh([self.sources[peer] for peer in holders], now)
         # Rotate randomly, or every peer's first link would do most of the work.
         if len(ready) > 1:
             turn = self._rng.getrandbits(16) % len(ready)
@@ -281,7 +291,8 @@ class RequestScheduler:
         if source is None or (self._is_thin() and not alone):
             return self.fill(now)
         out: Out = []
-        if not self._pulls or not self._is_ready(source, now):
+        ready = self._refresh([source], now) if self._pulls else []
+        if not ready:
             return out
         self._found_late.clear()
         self._working.clear()
@@ -294,13 +305,14 @@ class RequestScheduler:
             out += asked
         return out
 
-    def _is_ready(self, source: ChunkSource, now: float) -> bool:
-        """Return whether a source may get requests, at least critical ones."""
-        source.suspected = self._suspected(source.peer)
-        source.held_until = self._breakers.held_until(source.peer, BY_ASKING, now)
-        if now < source.held_until:
-            self.ask_at = min(self.ask_at, source.held_until)
-        return source.may_be_asked_critically(now)
+    def _refresh(self, sources: list[ChunkSource], now: float) -> list[ChunkSource]:
+        """Update these sources from membership and breakers; return those that may get critical requests."""
+        for source in sources:
+            source.suspected = self._suspected(source.peer)
+            source.held_until = self._breakers.held_until(source.peer, BY_ASKING, now)
+            if now < source.held_until:
+                self.ask_at = min(self.ask_at, source.held_until)
+        return [source for source in sources if source.may_be_asked_critically(now)]
 
     def _note_asked(self, source: ChunkSource, now: float) -> None:
         """Record a request to this source; for a half-open breaker, it is the single trial."""
@@ -362,7 +374,8 @@ class RequestScheduler:
             return []
         chunk_size = pull.record.chunk_size
         window = self._window(source, chunk_size, is_partial=holding != ALL, now=now)
-        if source.outstanding >= window and self._owed_first(source, pull) >= window:
+        is_full = source.outstanding >= window and self._owed_first(source, pull) >= window
+        if is_full and not self._is_crowded_out(source, pull):
             return []
         at_work = 0 if holding == ALL or source.outstanding else self._at_work(pull, now)
         if at_work >= MAX_PARTIAL_SOURCES:
@@ -417,6 +430,14 @@ class RequestScheduler:
             for ask in source.asks.values()
             if (other := self._pulls.get(ask.root)) is None or other.rank <= pull.rank
         )
+
+    def _is_crowded_out(self, source: ChunkSource, pull: Pull) -> bool:
+        """Return whether a large download has lost a source's whole window to those that are only smaller."""
+        if pull.lane is not Lane.BULK:
+            return False
+        as_small = self._rules.rank(pull.record, Lane.SMALL)
+        others = filter(None, (self._pulls.get(ask.root) for ask in source.asks.values()))
+        return all(other.lane is Lane.UPDATE or other.rank == as_small for other in others)
 
     def _limit(self, pull: Pull, window: int, now: float) -> int:
         """Return how many chunks the next request may name."""
@@ -525,7 +546,16 @@ class RequestScheduler:
         deltas = compressed and self._rules.may_name_bases(source.peer, pull.record)
         bases = pull.bases(indices) if deltas else b""
         referred = pull.referrals[source.peer].in_vain if source.peer in pull.referrals else 0
-        wanted = GetChunks(self._request, pull.root, tuple(indices), word, compressed, bases, referred)
+        wanted = GetChunks(
+            self._request,
+            pull.root,
+            tuple(indices),
+            word,
+            compressed,
+            bases,
+            referred,
+            pull.lane is Lane.UPDATE,
+        )
         return [Send(source.peer, wanted, LINK)]
 
     def _ask_pages(self, source: ChunkSource, pull: Pull, holding: int, now: float) -> Out:

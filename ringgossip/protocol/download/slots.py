@@ -1,16 +1,17 @@
 """The active downloads, and how many may run at once.
 
 `active` sets the number of slots. Tiny downloads share one, stalled downloads take none, and urgent ones get
-extra slots.
+extra slots. Small updates have as many slots again, so that twelve first copies do not stop all new games.
 """
 
 from collections import Counter
-from math import ceil
+from math import ceil, inf
 
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.download.download_queue import DownloadQueue
 from ringgossip.protocol.download.pull import Pull
+from ringgossip.protocol.policy.weights import is_rank_of_update
 from ringgossip.protocol.settings import DownloadSettings
 
 _OVERTAKING = 4  # extra slots beyond `active` for downloads more urgent than a running one
@@ -62,20 +63,42 @@ class Slots:
         self._stalled = sum(pull.stall_reported for pull in self.by_root.values())
 
     def has_room(self, kind: str) -> bool:
-        """Return whether a download of this kind may start."""
-        most, taken = self._settings.active, len(self.by_root)
-        room = _ROOM * most + _OVERTAKING
-        if self._tiny and (self._tiny > most + _OVERTAKING or len(self._queue) > _BACKLOG):
-            sharing = self._settings.tiny_per_place
-            taken -= self._tiny - ceil(self._tiny / sharing)
-            room += min(self._tiny, (sharing - 1) * most)
-        if len(self.by_root) >= room:
+        """Return whether the next download of this kind may start."""
+        most, first = self._settings.active, self._queue.first_rank(kind)
+        if first is not None and is_rank_of_update(first) and self._updates(up_to=first) < most:
+            return len(self.by_root) < self._max_open() + most
+        if self.has_regular_slot():
+            return True
+        if first is None or len(self.by_root) >= self._max_open() or self._moving() >= most + _OVERTAKING:
             return False
-        moving = taken - self._stalled
-        if moving < most or moving >= most + _OVERTAKING or (first := self._queue.first_rank(kind)) is None:
-            return moving < most
         # A download gets an extra slot if none of its kind is running, or if it is more urgent than one that
         # is.
         return not self._active.get(kind) or any(
             count and rank > first for rank, count in self._ranks.items()
         )
+
+    def has_regular_slot(self) -> bool:
+        """Return whether any download may start, whatever its rank."""
+        return len(self.by_root) < self._max_open() and self._moving() < self._settings.active
+
+    def _updates(self, up_to: float = inf) -> int:
+        """Return the number of running updates, up to this rank."""
+        return sum(count for rank, count in self._ranks.items() if rank <= up_to and is_rank_of_update(rank))
+
+    def _moving(self) -> int:
+        """Return how many of the regular and extra slots are taken."""
+        taken = len(self.by_root) - self._stalled
+        updates = min(self._updates(), self._settings.active)
+        if self._tiny_ones_share():
+            sharing = max(0, self._tiny - updates)  # The updates may be tiny too.
+            taken -= sharing - ceil(sharing / self._settings.tiny_per_place)
+        return taken - updates
+
+    def _max_open(self) -> int:
+        """Return how many downloads may hold reserved space."""
+        most = self._settings.active
+        shared = min(self._tiny, (self._settings.tiny_per_place - 1) * most) if self._tiny_ones_share() else 0
+        return _ROOM * most + _OVERTAKING + shared
+
+    def _tiny_ones_share(self) -> bool:
+        return self._tiny > self._settings.active + _OVERTAKING or len(self._queue) > _BACKLOG

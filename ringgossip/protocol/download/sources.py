@@ -207,6 +207,10 @@ class ChunkSource:
         """Return whether it is neither busy nor blocked by its breaker."""
         return now >= self.busy_until and now >= self.held_until
 
+    def is_answering(self, now: float) -> bool:
+        """Return whether it has lately neither refused us nor let a request time out."""
+        return self.may_be_asked(now) and not self.busy_because and now >= self.slow_until
+
     def rank(self, now: float) -> tuple[int, int]:
         """Return a sort key, lowest first: strikes, then whether it is slow or suspected to be down."""
         return self.strikes, int(now < self.slow_until or self.suspected)

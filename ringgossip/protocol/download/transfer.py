@@ -4,8 +4,8 @@ Every wanted record waits in the `backlog` until `lifecycle` gives it one of the
 `Pull`. `phases` then takes it from reserved space to a visible version. Its chunks are requested from all
 peers that have any, rarest first (`request_scheduler`); `replies` and `bodies` handle the answers.
 
-- Priority is evaluated for every request, so a checkpoint never waits behind a database. The total bytes in
-  flight are bounded.
+- Priority is evaluated for every request, so a checkpoint never waits behind a database, and a new game
+  waits behind neither (`Lane` in `policy/weights.py`). The total bytes in flight are bounded.
 - A chunk is requested twice only if there is nothing else to request from that holder.
 - A silent holder's requests are reassigned, but its late responses are accepted.
 """
@@ -207,7 +207,7 @@ class Transfer:
     def _want_during(self, pull: Pull, record: Record, now: float) -> Out:
         """Want a version of an artifact that is being downloaded."""
         before = pull.rank
-        self._slots.set_rank(pull, self._rules.rank(record))
+        self._slots.set_rank(pull, self._rules.rank(record, pull.lane))
         # For two records with one sequence, the catalog's latest choice wins.
         newest = pull.newer or pull.record
         if record != pull.record and record.sequence >= newest.sequence:
@@ -266,9 +266,9 @@ class Transfer:
             return []  # Let the download finish; the store keeps the older version as `<name>@<sequence>`.
         return self._lifecycle.drop(pull, keep=False, now=now)
 
-    def retry(self, now: float) -> Out:
-        """Retry at once all versions that failed on the local disk."""
-        for record in self.backlog.backoff.take():
+    def retry(self, now: float, key: ArtifactKey | None = None) -> Out:
+        """Retry at once the versions that failed on the local disk: all, or that of one artifact."""
+        for record in self.backlog.backoff.take(key=key):
             self.backlog.enqueue(record, now)
         return self._lifecycle.advance(now)
 
@@ -366,7 +366,8 @@ class Transfer:
             if self._slots.by_root.get(pull.root) is not pull:
                 continue
             out += self._search.add_holders(pull, now)
-            if pull.phase in ASKING and now > pull.last_progress + STALLED:
+            is_idle = pull.phase in ASKING and now > pull.last_progress + STALLED
+            if is_idle and not self.scheduler.awaits_turn(pull, now):
                 out += self._supply.report_stall(pull)
         self._slots.count_stalled()
         return out + self._lifecycle.advance(now)
@@ -402,11 +403,6 @@ class Transfer:
     def pulls(self) -> list[Pull]:
         """Return the active downloads, from which `PeerCore` builds its views."""
         return list(self._slots.by_root.values())
-
-    def is_fetching_wanted(self) -> bool:
-        """Return whether a download is under way that is neither stalled nor of a backup copy."""
-        active = (pull for pull in self._slots.by_root.values() if not pull.stall_reported)
-        return any(not self._rules.is_backup_copy(pull.record) for pull in active)
 
     def under_way(self, key: ArtifactKey) -> Record | None:
         """Return the version of an artifact that is being downloaded, or waits only for a slot."""

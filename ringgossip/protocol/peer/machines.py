@@ -14,6 +14,7 @@ from ringgossip.content.catalog import (
     Catalog,
     folders_of,
 )
+from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
@@ -154,6 +155,7 @@ class Machines:
             is_unreadable=lambda record, asked: self.shared_storage.is_unreadable(record, asked),
             now=now,
             disk=restored.disk,
+            visible=lambda key: self.versions.visible(key),
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
             would_evict=lambda record: self.keep.would_evict(record),
             is_needed=lambda record: self.needs.is_needed(record),
@@ -219,7 +221,6 @@ class Machines:
             accepts_planes=rules.accepts_planes,
             is_wanted_by=rules.is_wanted_by,
             is_lasting=rules.is_lasting,
-            is_fetching_wanted=lambda: self.transfer.is_fetching_wanted(),
             is_inside=rules.is_inside,
             is_outside=rules.is_outside,
             has_late_holders=lambda record: self.announcing.has_late_holders(record),
@@ -446,7 +447,7 @@ class Machines:
         self.requests = Requests(
             context, fetching=self.fetching, pending_offers=self.pending_offers, batches=self.batches
         )
-        self.pushes = Pushes(self.name, self.settings.replicas.spread_within)
+        self.pushes = Pushes(self.name, self.settings.replicas.spread_within, self._is_receiving)
         self.token_admission = TokenAdmission(
             catalog=self.catalog,
             linked=self.dialing.peers,
@@ -596,6 +597,12 @@ class Machines:
             longest = self.settings.links.longest_retry
             until = self.breakers.held_until(peer, BY_DIALLING, now, longest)
         return until if now < until and self.is_alive(peer) else now
+
+    def _is_receiving(self, node: str, key: ArtifactKey, since: float) -> bool:
+        """Return whether a node is downloading some version of an artifact, and got chunks from us lately."""
+        peer = self.membership.peer_named(node)
+        roots = (held.root for held in self.versions.claims(key))
+        return peer is not None and any(self.serving.is_sending(peer, root, since) for root in roots)
 
     def _has_token_expired(self, now: float) -> bool:
         ours = self.extensions.extended(self.signer.certificate)

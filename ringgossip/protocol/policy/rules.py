@@ -19,6 +19,7 @@ from dataclasses import replace
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import PRIORITIES, Limit, peer_limit, provider_of
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import PushRefused, ReceivingChanged
 from ringgossip.filters import filters_of, with_filters
@@ -61,7 +62,16 @@ from ringgossip.protocol.policy.wanting import (
     wanted_kinds,
     wants_some,
 )
-from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_for, push_targets, rank_of
+from ringgossip.protocol.policy.weights import (
+    Lane,
+    Turns,
+    Weighing,
+    is_pushed,
+    lane_of,
+    plan_for,
+    push_targets,
+    rank_of,
+)
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan
 
@@ -93,6 +103,7 @@ class Rules:
         is_unreadable: Callable[[Record, bool], bool],
         now: float,
         disk: DiskUse | None = None,
+        visible: Callable[[ArtifactKey], Record | None] = lambda key: None,
         is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False,
         would_evict: Callable[[Record], bool] = lambda record: False,
         is_needed: Callable[[Record], bool] = lambda record: False,
@@ -118,6 +129,7 @@ class Rules:
         self._member = member
         self._alive = alive
         self._held_sequence = held_sequence
+        self._visible = visible
         self._is_unreadable = is_unreadable
         # Not persisted: a user who raises the limits and restarts the peer expects it to receive again.
         self._disk_stopped = disk_stops(False, disk, settings.disk)
@@ -559,9 +571,21 @@ class Rules:
         chosen = ("holder",) if self.storage_group is None else ("holder", "role")
         return bool(verdict) and (now >= self._settled_at or getattr(verdict, "why", "") not in chosen)
 
-    def rank(self, record: Record) -> int:
+    def lane(self, record: Record, missing: int | None = None) -> Lane:
+        """Return a download's lane. Until its manifest shows the `missing` bytes, they are estimated."""
+        held = self._visible(record.key)
+        if missing is None:
+            missing = record.size
+            if held is not None and KINDS[record.kind].live and descent(held, record).is_same_file:
+                missing = abs(record.size - held.size)
+        return lane_of(record.size, missing, has_earlier_version=held is not None)
+
+    def rank(self, record: Record, lane: Lane | None = None) -> int:
         """Return a version's rank in the download queue; lower goes first."""
-        return rank_of(record.kind, self.priority_of(record), is_backup=self._gives_way(record))
+        is_backup = self._gives_way(record)
+        return rank_of(
+            record.kind, self.priority_of(record), is_backup=is_backup, lane=lane or self.lane(record)
+        )
 
     def priority_of(self, record: Record) -> str:
         """Return the priority to send with our requests for this version."""

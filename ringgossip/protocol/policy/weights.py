@@ -5,6 +5,7 @@ The strategy sets how many partners there are, and the weights decide which.
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace
+from enum import Enum, auto
 from heapq import nsmallest
 from math import ceil, fsum, log
 from typing import Generic, TypeVar
@@ -37,7 +38,10 @@ PRIORITY_NODE = 20.0
 HOLDER_BASE = 50.0
 HOLDER_EPHEMERAL = -15.0
 
-_BACKUP_RANK = 2**32  # exceeds the rank of every kind and priority
+_SECTION = 2**40  # exceeds the rank of every kind and priority
+# One game changes a few dozen chunks of 64 KiB, which travel as far smaller deltas.
+SMALL_BYTES = 8 * 2**20
+_CATCH_UP_SHARE = 0.25
 
 # The minimum weight. A peer with weight 0 would never be chosen.
 LEAST = 1.0
@@ -133,9 +137,36 @@ def kind_rank(kind: str) -> int:
     return 1 if row is None else row.rank
 
 
-def rank_of(kind: str, priority: str, *, is_backup: bool = False) -> int:
-    """Return a rank that orders by kind, then by priority, with all backup copies last; lower goes first."""
-    return _BACKUP_RANK * is_backup + kind_rank(kind) * 8 + len(PRIORITIES) - 1 - PRIORITIES.index(priority)
+class Lane(Enum):
+    """How a download's size affects its turn."""
+
+    UPDATE = auto()  # A small change of a file that we have. It goes before all kinds, in a slot of its own.
+    SMALL = auto()  # It goes before the bulk of its kind's rank.
+    BULK = auto()  # first in, first out
+
+
+def lane_of(size: int, missing: int, *, has_earlier_version: bool) -> Lane:
+    """Return the lane of a version with `size` bytes, of which `missing` have to be sent."""
+    if missing <= SMALL_BYTES:
+        return Lane.UPDATE if has_earlier_version else Lane.SMALL
+    # The trainer was away for an hour. Those games are more than a small change, but if they queued behind
+    # another player's whole database, so would all later games of this player.
+    return Lane.SMALL if has_earlier_version and missing <= _CATCH_UP_SHARE * size else Lane.BULK
+
+
+def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: Lane = Lane.BULK) -> int:
+    """Return the order of a download; lower goes first.
+
+    All backup copies go last. Otherwise updates go first, and then the order is by kind, priority and lane.
+    """
+    by_kind = kind_rank(kind) * 8 + len(PRIORITIES) - 1 - PRIORITIES.index(priority)
+    section = 2 * is_backup + (lane is not Lane.UPDATE)
+    return _SECTION * section + 2 * by_kind + (lane is Lane.BULK)
+
+
+def is_rank_of_update(rank: int) -> bool:
+    """Return whether `rank_of` gave this rank to a download in `Lane.UPDATE`."""
+    return rank // _SECTION % 2 == 0
 
 
 def share_of(priority: str) -> float:

@@ -347,6 +347,7 @@ class Repair:
 #
 # A new version is first announced to a few target peers, which counts as one sync. It completes when every
 # target has confirmed a copy of this or a later version, and fails if one has not within the sync timeout.
+# The first copy of a large database takes longer, so the timeout starts again while that makes progress.
 
 _MAX_PUSHES = 10_000
 
@@ -358,6 +359,7 @@ class _Push:
     targets: tuple[str, ...]
     missing: dict[str, None]
     began: float
+    fails_at: float
 
     def common(self, node: str) -> tuple[str, str, tuple[str, ...], str, str, str]:
         """Return the leading fields that all events of this push share."""
@@ -369,17 +371,24 @@ class _Push:
 class Pushes:
     """The state machine that emits the events of pushes. A newer version replaces an older one's push."""
 
-    def __init__(self, node: str, timeout: float) -> None:
+    def __init__(
+        self,
+        node: str,
+        timeout: float,
+        is_receiving: Callable[[str, ArtifactKey, float], bool] = lambda node, key, since: False,
+    ) -> None:
+        """`is_receiving` returns whether a node's download of an artifact has advanced since a time."""
+        self._is_receiving = is_receiving
         self._node = node
         self._timeout = timeout
-        self._pushes: dict[bytes, _Push] = {}  # key hash -> push, oldest first
+        self._pushes: dict[bytes, _Push] = {}  # key hash -> push, the earliest `fails_at` first
 
     def began(self, record: Record, plan: str, targets: Sequence[str], now: float) -> Out:
         """Start tracking the push of one of our versions to `targets`."""
         self._pushes.pop(record.key.hash, None)
         if not targets or len(self._pushes) >= _MAX_PUSHES:
             return []
-        push = _Push(record, plan, tuple(targets), dict.fromkeys(targets), now)
+        push = _Push(record, plan, tuple(targets), dict.fromkeys(targets), now, now + self._timeout)
         self._pushes[record.key.hash] = push
         return [Tell(DataSyncStarted(*push.common(self._node)))]
 
@@ -402,6 +411,12 @@ class Pushes:
         out: Out = []
         while self._pushes and now >= self.next_wakeup():
             push = self._pushes.pop(next(iter(self._pushes)))
+            if any(
+                self._is_receiving(node, push.record.key, now - self._timeout / 2) for node in push.missing
+            ):
+                push.fails_at = now + self._timeout
+                self._pushes[push.record.key.hash] = push
+                continue
             done = len(push.targets) - len(push.missing)
             error = f"{push.record.key.text}: {', '.join(push.missing)} did not confirm a copy in time"
             moved = (now - push.began, done, done * push.record.size)
@@ -411,4 +426,4 @@ class Pushes:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return next(iter(self._pushes.values())).began + self._timeout if self._pushes else NEVER
+        return next(iter(self._pushes.values())).fails_at if self._pushes else NEVER

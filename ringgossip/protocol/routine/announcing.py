@@ -1,8 +1,9 @@
 """The author's side: which of our versions are routine, and who is sent their records.
 
 - The audience always is.
-- Backup holders are, unless a lasting node that wants the file is current. Then they wait for their batch.
-  While our CPU is short, that node need only be alive.
+- Backup holders wait for their batch while a lasting node that wants the file is current. While it is slow
+  or away, they are sent a record every 15 seconds; more would add work just when the cluster has trouble.
+  An ephemeral author then sends them every record, because it may vanish at any moment.
 - All members are when a caller waits for copies, in a stop or a drain, or if a link to the audience breaks.
 """
 
@@ -55,6 +56,7 @@ class _Growing:
     trail: deque[tuple[float, Record]]  # its recent versions with their times, the oldest first
     notified: dict[PeerId, None] = field(default_factory=dict)  # of the newest version
     has_late_holders: bool = False
+    backups_notified_at: float = -NEVER
 
     @property
     def newest(self) -> Record:
@@ -111,21 +113,22 @@ class Announcing:
     def due_at_backups(self, record: Record, now: float) -> Record:
         """Return the version of this artifact that its backup holders should have by now."""
         growing = self._growing.get(record.key)
-        if growing is None or not self._is_paced(growing, now):
+        if growing is None or not (self._fallback_interval() or self._has_current_consumer(growing, now)):
             return record
         return growing.as_of(now - self._settings.spread_within)
 
-    def _is_paced(self, growing: _Growing, now: float) -> bool:
+    def _fallback_interval(self) -> float:
+        return 0.0 if self._rules.myself().ephemeral else self._settings.fallback_interval
+
+    def _has_current_consumer(self, growing: _Growing, now: float) -> bool:
         """Return whether a lasting node that wants the artifact is current, so that backups can wait."""
         record = growing.newest
-        # Without enough CPU time, we make the trainer late ourselves, and miss its answers to our probes.
-        # Sending every version to the backups too would make that worse, and never end.
-        is_overloaded = self._membership.lag.is_overloaded
         current = self._replica_map.confirmed(growing.as_of(now - self._settings.current_within))
         return any(
             not wanter.ephemeral
             and may_receive(wanter, record.kind)
-            and (is_overloaded or (wanter.peer in current and not self._membership.suspected(wanter.peer)))
+            and wanter.peer in current
+            and not self._membership.suspected(wanter.peer)
             for wanter in self._placement.staying(self._audience.wanters(record))
         )
 
@@ -157,8 +160,14 @@ class Announcing:
         peers = self._audience.recipients(growing.newest)
         backups = [peer for peer in self._rules.pullers(growing.newest) if peer not in peers]
         growing.has_late_holders = bool(backups)
-        if not self._is_paced(growing, now):
-            peers += backups
+        is_news = any(peer not in growing.notified for peer in self._placement.living(backups))
+        if is_news and not self._has_current_consumer(growing, now):
+            due = growing.backups_notified_at + self._fallback_interval()
+            if now >= due:
+                growing.backups_notified_at = now
+                peers += backups
+            else:
+                self._check_at = min(self._check_at, due)
         return self._send(growing, peers)
 
     def notify_all(self, key: ArtifactKey) -> Out:
@@ -186,12 +195,14 @@ class Announcing:
     def wake(self, now: float) -> Out:
         """Notice an audience that has fallen behind, and forget the versions that all have heard of."""
         out: Out = []
+        self._check_at = now + self._settings.current_within / 2
         for key, growing in list(self._growing.items()):
             if growing.as_of(now - self._settings.spread_within) is growing.newest:
                 self.forget(key)
             else:
                 out += self._notify(key, now)
-        self._check_at = now + self._settings.current_within / 2 if self._growing else NEVER
+        if not self._growing:
+            self._check_at = NEVER
         return out
 
     def next_wakeup(self) -> float:

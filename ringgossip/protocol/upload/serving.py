@@ -50,6 +50,7 @@ from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 from ringgossip.protocol.upload.upload_queue import (
     BACKGROUND,
     CRITICAL,
+    UPDATE_RANK,
     Requester,
     UploadQueue,
     Wanted,
@@ -144,7 +145,6 @@ class Progress:
 
 _Place = TypeVar("_Place")  # a chunk, or a page of the manifest
 _BURST_SECONDS = 0.015
-_BACKUP_PAUSE = 1.0  # seconds; far below the `silence` after which a requester gives up on us
 _AHEAD_ON_TRIAL = 2 * 2**20  # bytes; what is granted stays raw, even if the link turns out to be slow
 _RUN_SECONDS = 0.010
 _MAX_RUN_CHUNKS = 64  # as many as one refusal can name
@@ -175,7 +175,6 @@ class Serving:
         accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
         is_wanted_by: Callable[[PeerId, Record], bool] = lambda peer, record: True,
         is_lasting: Callable[[PeerId], bool] = lambda peer: False,
-        is_fetching_wanted: Callable[[], bool] = lambda: False,
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
         is_outside: Callable[[PeerId], bool] = lambda peer: False,
         has_late_holders: Callable[[Record], bool] = lambda record: False,
@@ -185,7 +184,6 @@ class Serving:
 
         `reader_of(peer)` returns what a peer may read; None means everything.
         `accepts_planes(peer)` returns whether a peer has that ability.
-        `is_fetching_wanted()` returns whether we are downloading a version that is no backup copy.
         `is_inside(peer)` and `is_outside(peer)` return whether a peer is in our zone, or in another.
         """
         self._settings = settings
@@ -194,7 +192,6 @@ class Serving:
         self._reader_of = reader_of
         self._is_wanted_by = is_wanted_by
         self._is_lasting = is_lasting
-        self._is_fetching_wanted = is_fetching_wanted
         self._has_late_holders = has_late_holders
         self._accepts_planes = accepts_planes
         self._lag = lag or Lag()
@@ -351,7 +348,7 @@ class Serving:
             return [busy]
         record, chunks = known
         count = chunk_count(record.size, record.chunk_size)
-        rank = kind_rank(record.kind)
+        rank = UPDATE_RANK if message.is_update else kind_rank(record.kind)
         is_wanted = self._is_wanted_by(requester.peer, record)
         is_backup = not is_wanted and message.priority == BACKGROUND
         is_awaited = is_wanted and KINDS[record.kind].live and self._is_lasting(requester.peer)
@@ -447,19 +444,11 @@ class Serving:
                 del self._waiting[requester.peer]
             elif not self._has_room(requester):
                 continue
-            elif now < (turn := self._next_turn(requester)):
-                self._grant_at = min(self._grant_at, turn)
             elif requester.bucket.may_take(now):
                 ready.append(requester)
             else:
                 self._grant_at = min(self._grant_at, requester.bucket.ready_at(now))
         return ready
-
-    def _next_turn(self, requester: Requester) -> float:
-        """While our own downloads lack CPU time, a backup copy gets one grant a second, or another source."""
-        if requester.queue[0].is_backup and self._lag.is_overloaded and self._is_fetching_wanted():
-            return NEVER if requester.granted else requester.left_at + _BACKUP_PAUSE
-        return -NEVER
 
     def _send_chunk(self, requester: Requester, wanted: Wanted, record: Record, now: float) -> Out:
         """Book a granted chunk, choose its encoding, and send it."""
@@ -578,6 +567,9 @@ class Serving:
 
     def _place_in_drain(self, wanted: Wanted) -> int:
         """A stop's last games are a few chunks for their trainer, and maybe a whole file for a backup."""
+        if self._draining and wanted.rank == UPDATE_RANK:
+            # Yesterday's database is endangered too, but it would take all the seconds that are left.
+            return -2 * (len(self._draining) + 1) - wanted.is_awaited
         place = 2 * self._draining.get(wanted.root, 0)
         if place and wanted.is_awaited:
             return place - 1
@@ -714,6 +706,11 @@ class Serving:
         """Return the bytes of a content that were recently sent to a peer."""
         requester = self._requesters.get(peer)
         return 0 if requester is None else requester.sent.get(root, 0)
+
+    def is_sending(self, peer: PeerId, root: bytes, since: float) -> bool:
+        """Return whether a peer is downloading this root, and we have sent it any chunk since that time."""
+        requester = self._requesters.get(peer)
+        return requester is not None and root in requester.interests and requester.left_at >= since
 
     def is_pulled(self, root: bytes) -> bool:
         """Return whether a linked peer is downloading this root, or it is being uploaded to the bucket."""

@@ -2,8 +2,9 @@
 
 All requesters share one order:
 
-1. Urgency: data being saved by a drain, then checkpoints, then everything else, and backup copies last. While
-   a chunk is in flight, nothing less urgent is sent, because sharing the uplink would delay it.
+1. Urgency: data being saved by a drain, then small updates and checkpoints, then everything else, and backup
+   copies last. While a chunk is in flight, nothing less urgent is sent, because sharing the uplink would
+   delay it.
 2. Fairness: the requester that has received least, relative to its weight and its request's priority. Twice
    the share gets twice the bytes. Requesters within one chunk of the minimum count as tied.
 3. Rarity: the requester that wants the chunk that we have sent least often. The chunk is then available from
@@ -36,6 +37,7 @@ BACKGROUND = PRIORITIES.index("background")
 NORMAL = PRIORITIES.index("normal")
 CRITICAL = PRIORITIES.index("critical")
 
+UPDATE_RANK = -1  # of a small update, before that of any kind
 _ORDINARY, _BACKUP = 1, 2  # the urgency levels that may starve; checkpoints have 0
 # Multiplier that makes the urgency dominate the sort key; it exceeds ranks times priorities.
 _WORDS = 2**32
@@ -51,7 +53,7 @@ class Wanted:
     root: bytes
     index: int
     length: int
-    rank: int  # rank of the artifact's kind; a lower rank is served first
+    rank: int  # rank of the artifact's kind, or `UPDATE_RANK`; a lower rank is served first
     priority: int = NORMAL
     asked_at: float = 0.0
     drained: int = 0  # below 0 for data being saved by a drain; the smallest goes first
