@@ -278,6 +278,8 @@ class ThreadPools:
         self.signatures = self._add("verify", 1)
         self.copiers = self._add("copy", 2)
         self.finishers = self._add("finish", 4)
+        # The work of both for small changes, which must not wait for the checks of four large arrays.
+        self.updaters = self._add("update", 4)
         # Batches of tiny files; one batch starts while another waits for the disk.
         self.tiny = self._add("tiny", 2)
         self.publishers = self._add("publish", 2)
@@ -290,13 +292,14 @@ class ThreadPools:
         # Work on one content stays in order; work on several contents shares the index's commits.
         self._bookkeepers = [self._add(f"books{number}", 1) for number in range(_BOOKKEEPERS)]
 
-    def for_folder(self) -> tuple[Workers, Workers, Workers]:
+    def for_folder(self, extra_readers: int = 0) -> tuple[Workers, Workers, Workers]:
         """Return pools for one shared folder: to scan it, to read its files, and for its tiny files.
 
         Each folder has its own, because an unresponsive file server blocks threads indefinitely.
         """
         number = next(self._folder_numbers)
-        return self._add(f"look{number}", 1), self._add(f"share{number}", 2), self._add(f"tiny{number}", 1)
+        readers = self._add(f"share{number}", 2 + extra_readers)
+        return self._add(f"look{number}", 1), readers, self._add(f"tiny{number}", 1)
 
     def _add(self, name: str, threads: int, *, patient: bool = False) -> Workers:
         self._all.append(Workers(name, threads, self._mailbox, patient=patient))

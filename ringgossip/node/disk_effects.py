@@ -356,7 +356,10 @@ class DiskEffects:
             self._report_error(explain(error))
             ended(None)
 
-        self._pools.copiers.submit(copy, ended, failed)
+        self._pool_for(root, self._pools.copiers).submit(copy, ended, failed)
+
+    def _pool_for(self, root: bytes, for_bulk: Workers) -> Workers:
+        return self._pools.updaters if self._host.core.query.is_small_download(root) else for_bulk
 
     def abandon(self, effect: Abandon) -> None:
         """Stop a download, and keep or delete its partial file."""
@@ -388,7 +391,8 @@ class DiskEffects:
             self._tiny_finishing.submit(version, done, failed)
         else:
             keep_file = self._host.core.query.overwrite_obstacle(record.key, _now())
-            self._pools.finishers.submit(lambda: self._store.finalise(*version, keep_file), done, failed)
+            finishers = self._pool_for(record.root, self._pools.finishers)
+            finishers.submit(lambda: self._store.finalise(*version, keep_file), done, failed)
 
     def drop(self, effect: Drop | Evict) -> None:
         """Delete a version that is superseded, or not needed here."""

@@ -40,6 +40,7 @@ from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.termination import watch_termination
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.node.token_start import await_extension
+from ringgossip.node.waiting_updates import retry_when_closed
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
 from ringgossip.protocol.flag_rows import is_of_other_authority
@@ -179,6 +180,7 @@ async def _opened(
                     ("what opening found", reports.emit_startup_errors),
                     ("the first contact", peer.monitor.first_contact.run),
                     ("housekeeping", chores.run),
+                    ("updates that wait for readers", partial(retry_when_closed, engine)),
                     ("extending tokens", tokens.run),
                     ("shared folders", shares.run),
                     ("delivering", deliveries.run),

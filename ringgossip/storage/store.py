@@ -533,6 +533,14 @@ class Store:
         """Finalise versions of different artifacts with shared syncs; errors are returned, not raised."""
         return self._finishing.finalise(Arrival(*version) for version in versions)
 
+    def is_kept_open(self, record: Record) -> bool:
+        """Return whether a reader has prevented this artifact's last update in place. Never blocks."""
+        return record.key in self._receiving.updates.kept_open
+
+    def take_closed(self, records: Iterable[Record]) -> list[ArtifactKey]:
+        """Return the artifacts of these updates that were `is_kept_open`, and whose readers have gone."""
+        return self._receiving.updates.take_closed(records)
+
     def build_spares(self) -> None:
         """After `finalise`: copy the replicas that were updated in place, where a spare fits."""
         self._spares.build(lambda: self._is_open)
@@ -696,8 +704,12 @@ class Store:
         return stored(self._holdings, self._spares, is_backup)
 
     def disk_use(self) -> DiskUse | None:
-        """Return the disk usage, or None if unknown. Spares count as free, since they can be evicted."""
-        found, spares = disk_use(self._layout.data), self._spares.length
+        """Return the disk usage, or None if unknown. Idle files count as free, since they can be evicted.
+
+        That includes a download that a restart has interrupted, whose own room would keep it from resuming.
+        """
+        found = disk_use(self._layout.data)
+        spares = self._spares.length + self._spares.interrupted_bytes()
         return None if found is None else DiskUse(max(0, found.used - spares), found.free + spares)
 
     def manifest_of(self, record: Record) -> Manifest | None:

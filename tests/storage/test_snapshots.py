@@ -215,8 +215,7 @@ def test_a_helper_that_dies_is_started_again(tmp_path: Path) -> None:
     sqlite3.connect(source).execute("CREATE TABLE games (id)").connection.close()
     with SnapshotHelper() as helper:
         before, first = helper.fingerprint(source), helper.pid
-        assert helper._process is not None
-        helper._process.kill()
+        os.kill(first, signal.SIGKILL)
         assert helper.fingerprint(source) == before
         assert helper.pid not in (None, first)
 
@@ -224,7 +223,7 @@ def test_a_helper_that_dies_is_started_again(tmp_path: Path) -> None:
 def test_helper_of_another_release_asks_for_a_restart(
     helper: SnapshotHelper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.storage.snapshots.helper.__version__", "0.0.1")
+    monkeypatch.setattr("ringgossip.storage.snapshots.helper_process.__version__", "0.0.1")
     with pytest.raises(StoreError, match="restart the peer"):
         helper.fingerprint(tmp_path / "games.db")
 

@@ -2,7 +2,8 @@
 
 Files that finish in one scan are read concurrently, but signed in the order of their modification times; with
 `as:`, they go one at a time. Tiny files go in batches through a queue of their own, so that they never wait
-behind large ones. The files of a save are one batch.
+behind large ones. The files of a save are one batch. The first pass over a large database has its own queue
+too, which leaves some of the folder's threads to new games.
 """
 
 from collections import deque
@@ -14,8 +15,10 @@ from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.folders.mirror.save import Batch
 from ringgossip.folders.sharing.settling import Settling
+from ringgossip.storage.snapshots.helper import is_large
 
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
+FIRST_PASSES = 3  # Most large databases that are read for the first time at once.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.
 _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
 
@@ -38,6 +41,7 @@ class Backlog:
         self._settling = settling
         self._usual = _Queue(nursery, publish, 1 if settling.share.as_ else _MAX_PUBLICATIONS, 1)
         self._databases = _Queue(nursery, publish, _MAX_PUBLICATIONS, 1)
+        self._first_passes = _Queue(nursery, publish, FIRST_PASSES, 1)
         self._tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
 
     def add(self, batches: list[Batch]) -> None:
@@ -54,7 +58,8 @@ class Backlog:
                 self._tiny if not is_save and is_tiny(self._settling, first, files[first]) else self._usual
             )
             if self._settling.is_database(first):
-                self._databases.add(files, False, None)
+                is_first_pass = self._settling.seen[first].done is None and is_large(files[first].size)
+                (self._first_passes if is_first_pass else self._databases).add(files, False, None)
             else:
                 queue.add(files, queue in begun, earlier if is_save else None)
                 begun.add(queue)

@@ -13,11 +13,13 @@ from ringgossip.content.record import Record
 from ringgossip.folders.mirror.save_report import saves_to_json
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
+from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
+from ringgossip.node.sharing.backlog import FIRST_PASSES
 from ringgossip.node.sharing.dropped import DroppedFolders
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.names import SharedNames
@@ -113,7 +115,7 @@ class Shares:
     def _start(self, share: ShareFolder, nursery: trio.Nursery) -> None:
         engine, keep_running = self._engine, self._engine.faults.keep_running
         names = self._names[share] = SharedNames(share, engine, self._publisher)
-        scanners, readers, tiny = engine.pools.for_folder()
+        scanners, readers, tiny = engine.pools.for_folder(FIRST_PASSES if KINDS[share.kind].has_games else 0)
         publish_tiny, sidecars = partial(self._publish, tiny, hold=share.hold), None
         if share.sidecars or share.mirrors_models:
             sidecars = Sidecars(share, engine, publish_tiny, scanners, self.skipped, self._deliveries.knows)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.kinds import kinds_by_rank
+from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Finalise, Out, RouteFailed, Send
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.bodies import Bodies
@@ -35,6 +35,7 @@ from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.weights import SMALL_BYTES, Lane
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.wire.messages import Interest
@@ -399,6 +400,13 @@ class Transfer:
     def pull_of(self, root: bytes) -> Pull | None:
         """Return the active download of a content, if any."""
         return self._slots.by_root.get(root)
+
+    def is_small(self, root: bytes) -> bool:
+        """Return whether a download takes little disk work: it is a small file, or a live one's change."""
+        pull = self._slots.by_root.get(root)
+        if pull is None or pull.lane is Lane.BULK:
+            return False
+        return KINDS[pull.record.kind].live or pull.record.size <= SMALL_BYTES
 
     def pulls(self) -> list[Pull]:
         """Return the active downloads, from which `PeerCore` builds its views."""

@@ -558,6 +558,10 @@ class PeerCore:
         m.clean_ups.rejected(record)
         return finish(m, m.transfer.phases.rejected(record, reason, final, now), now)
 
+    def replica_closed(self, key: ArtifactKey, now: float) -> list[Effect]:
+        """Retry an update that had to wait, because a program kept the artifact's replica open."""
+        return finish(self.machines, self.machines.transfer.retry(now, key), now)
+
     def copy_lost(self, record: Record, reason: str, now: float, deleted: bool = False) -> list[Effect]:
         """Stop serving a damaged or modified copy, and pull it again if we want it.
 

@@ -178,6 +178,8 @@ class Queries(MemberQueries):
         # Transfers.
         self.arrears = Arrears(context, wanters=m.audience.wanters)
         self.pulls = m.transfer.pulls
+        self.is_small_download = m.transfer.is_small
+        self.refused_downloads = m.transfer.progress.refused
         self.transfers = views.transfers
         self.uploads = views.uploads
         self.flowing = m.transfer.progress.flowing

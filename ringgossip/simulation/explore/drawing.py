@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, TypeVar
 
+from ringgossip.simulation.explore.disturbances import draw_disturbances
 from ringgossip.simulation.explore.programs import ProgramDrawing
 from ringgossip.simulation.kernel import derive
 
@@ -46,6 +47,7 @@ class _Drawing:
         self._is_returning = seed % 4 == 1 and not self._is_failover
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
         self._limiting = Random(derive(seed, "keep")) if seed % 6 == 3 else None
+        self._repair_after = (0, 40)[seed // 2 % 2]
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
         self._present = list(self._names)  # nodes that have joined and are not permanently removed
         self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
@@ -468,7 +470,8 @@ class _Drawing:
             "copies": self._one((1, 2, 2, 3)),
             "network": {"latency": self._one((0.002, 0.02, 0.1))}
             | ({"carrier": "fluid"} if self._is_slow else {}),
-            "settings": SETTINGS,
+            "settings": SETTINGS
+            | {"rules": SETTINGS["rules"] | {"repair_after_seconds": self._repair_after}},
             "workload": self._workload,
             "faults": self._faults,
             "safety": round(self._now + _QUIET),
@@ -483,4 +486,7 @@ def _kind(subject: str) -> str:
 
 def draw(seed: int, *, with_programs: bool = True) -> Data:
     """Return the story of a seed, as the data of a story file."""
-    return {"story": f"explored_{seed}"} | _Drawing(seed, with_programs=with_programs).story()
+    name = {"story": f"explored_{seed}"}
+    if with_programs and seed % 23 == 20:
+        return name | draw_disturbances(Random(derive(seed, "disturbances")), SETTINGS["membership"])
+    return name | _Drawing(seed, with_programs=with_programs).story()

@@ -17,6 +17,7 @@ from random import Random
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
+from ringgossip.simulation.checks.cost import CostChecks
 from ringgossip.simulation.checks.invariants import (
     PromiseBroken,
     Quiet,
@@ -199,6 +200,10 @@ class Runner:
         if {"obtainable", "last_copy", "level"} & {*story.promises.always, *story.promises.eventually}:
             self._lifecycle = LifecycleChecks(self.world, story.promises.always, story.safety)
             self._problems["level"] = self._lifecycle.level_problems
+        self._cost = None
+        if {"no_needless_copy", "lag_recovers"} & {*story.promises.always, *story.promises.eventually}:
+            self._cost = CostChecks(self.world, story.promises.always)
+            self._problems["lag_recovers"] = self._cost.lag_problems
         # In large clusters a check of everything takes longer than simulating a second.
         self._check_interval = 0.5 if len(story.specs) <= 64 else len(story.specs) / 128
         self._check_interval *= max(1.0, story.settings.membership.probe_interval)  # Less happens per second.
@@ -288,6 +293,8 @@ class Runner:
         self._rules.check()
         if self._lifecycle is not None:
             self._lifecycle.check()
+        if self._cost is not None:
+            self._cost.check()
         if (witness := self.users.witness) is not None:
             witness.updated_oracle()
             witness.outcome.note_ends()

@@ -82,6 +82,7 @@ OPTIONAL = {
     "no_false_death": "no running, reachable member is declared dead",
     "obtainable": "a version that reached a lasting node is available until it is superseded or expires",
     "last_copy": "nothing that reached a lasting node loses its last copy before it expires",
+    "no_needless_copy": "a member that returns in time causes no whole copy while the data is safe",
 }
 
 EVENTUALLY = {
@@ -92,6 +93,7 @@ EVENTUALLY = {
     "target": "every artifact meets its copy target, as far as eligible nodes exist",
     "placed": "no peer holds an artifact that it does not want",
     "level": "disk use of the lasting nodes has levelled off",
+    "lag_recovers": "after the faults, games arrive as quickly as before them",
     "healthy": "no node reports a problem",
     "guarantees": "the right versions count, games have their copies, and space has come back",
 }
@@ -109,6 +111,8 @@ _ADVICE = {
     "obtainable": "a node waited a minute for what a lasting node has: is a link too slow or a disk full?",
     "last_copy": "every disk with a copy was lost: keep copies on more lasting nodes",
     "level": "disks keep filling: add a `retention` rule, or run for three times the longest lifetime",
+    "no_needless_copy": "a node took an absent holder's place: can it reach the other holders?",
+    "lag_recovers": "games are still late: does the workload go on for a minute after the last fault?",
     "healthy": "`ringgossip status` would report this: is a lasting node gone, or `copies` too high?",
 }
 

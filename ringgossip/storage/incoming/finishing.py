@@ -183,6 +183,7 @@ class Finishing:
         place = self._receiving.updates.update(partial)
         with contextlib.suppress(OSError):
             remove(partial.path)
+        self._spares.hold(record)  # A peer may have finished downloading one during this update.
         self._spares.wanted[record.key] = before
         return self._finish(record, partial, place)
 

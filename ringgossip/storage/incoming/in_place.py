@@ -17,7 +17,7 @@ readable for peers and the bucket until it is dropped.
 import contextlib
 import os
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial as bound
 from pathlib import Path
 from secrets import token_hex
@@ -30,7 +30,7 @@ from ringgossip._base.text import bytes_text
 from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import (
     Handle,
@@ -79,6 +79,7 @@ class InPlace:
         """`is_private`: no other machine reads our files."""
         self._holdings = holdings
         self._is_private = is_private
+        self.kept_open: set[ArtifactKey] = set()  # A reader has prevented their last update.
 
     def replica(self, record: Record) -> Place:
         """Return the replica that this version may overwrite. Raises `NotInPlace`."""
@@ -148,13 +149,33 @@ class InPlace:
                 raise store_error(problem, f"{old.path} cannot be updated") from None
         return new
 
+    def take_closed(self, records: Iterable[Record]) -> list[ArtifactKey]:
+        """Return the artifacts of these updates that no reader keeps waiting any more, each only once."""
+        closed = [record.key for record in records if not self._has_reader(record)]
+        self.kept_open.difference_update(closed)
+        return closed
+
+    def _has_reader(self, record: Record) -> bool:
+        with contextlib.suppress(NotInPlace, OSError):  # The retry reports it.
+            place = self.replica(record)
+            close_ours = bound(self._holdings.files.reopen, place)
+            with (
+                place.rewriting,
+                place.path.open("rb", buffering=0) as file,
+                write_lease(file.fileno(), 0.0, close_ours) as is_alone,
+            ):
+                return is_alone is False
+        return False
+
     @contextlib.contextmanager
     def _leased(self, record: Record, old: Place, fd: int) -> Iterator[None]:
         """Keep our own threads and all other processes from opening the replica."""
         with old.rewriting, write_lease(fd, _READER_SECONDS, bound(self._holdings.files.reopen, old)) as got:
             if got is None:
                 raise NotInPlace(_READERS_UNKNOWN)
+            self.kept_open.discard(record.key)
             if not got:
+                self.kept_open.add(record.key)
                 raise KeptOpen("a program keeps it open; close it between reads, or free some space")
             if self.replica(record) is not old:
                 raise NotInPlace(NEEDED)

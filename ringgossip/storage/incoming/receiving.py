@@ -128,7 +128,9 @@ class Receiving:
             is_small=is_small,
             is_slow_to_copy=record.size >= threshold(IN_PLACE_FROM),
             replaces_database=is_sqlite and self._holdings.table.before(record) is not None,
-            may_have_spare=not is_small and self._spares.may_have(record, record.size),
+            may_have_spare=not is_small
+            and not self._spares.is_lent(record)
+            and self._spares.may_have(record, record.size),
         )
 
     def _reserve(self, record: Record, size: int, path: Path, obstacle: str = "") -> None:

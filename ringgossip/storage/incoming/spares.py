@@ -176,11 +176,24 @@ class Spares:
         with self._lock:
             return sum(idle.row.record.size for idle in self._idle.values() if _is_whole(idle.row))
 
+    def interrupted_bytes(self) -> int:
+        """Return the bytes on disk of the idle files that `length` leaves out."""
+        roots = (idle.row.record.root for idle in self.idle() if not _is_whole(idle.row))
+        return sum(allocated(self._layout.part(root)) for root in roots)
+
     # --- keeping --------------------------------------------------------------------------------
 
     def may_have(self, record: Record, size: int = 0) -> bool:
         """Return whether this artifact may have a spare, for which `size` more bytes must be written."""
         return record.key not in self.backups and self._space.allows_reserve(size)
+
+    def is_lent(self, record: Record) -> bool:
+        """Return whether an earlier version's file stays only for a peer's download, and is the spare later.
+
+        A repair takes the version that it began with, for minutes. Another spare would be a third copy.
+        """
+        places = self._holdings.table.versions(record.key) if record.life.versions <= 1 else ()
+        return any(place.kind is PlaceKind.KEPT and not place.predecessors for place in places)
 
     def note_reader(self, key: ArtifactKey) -> None:
         """Note that a reader kept a file of this artifact from being updated."""
@@ -259,7 +272,7 @@ class Spares:
         """Copy the replica while it changes. Only the chunks that match `record` count as hashed."""
 
         def is_wanted(size: int = 0) -> bool:
-            has_spare = any(map(_is_whole, self.of_artifact(record)))
+            has_spare = self.is_lent(record) or any(map(_is_whole, self.of_artifact(record)))
             is_held = bool(self._holdings.table.versions(record.key))
             return goes_on() and is_held and not has_spare and self.may_have(record, size)
 
@@ -477,6 +490,12 @@ class Spares:
         if idle is not None:
             self.forget(root)
         return idle is not None
+
+    def hold(self, record: Record) -> None:
+        """Let an artifact's complete spares outlast `forget_older`, because no file takes their place."""
+        with self._lock:
+            for row in filter(_is_whole, self.of_artifact(record, held=False)):
+                self._idle[row.record.root] = replace(self._idle[row.record.root], held_at=monotonic())
 
     def forget_older(self, record: Record, keep_held: bool = False) -> None:
         """Delete the idle files of this version and of earlier ones.

@@ -6,9 +6,11 @@ Only the snapshot helper opens a live database, and the snapshot is what gets sh
 import contextlib
 from functools import partial
 from pathlib import Path
+from time import time
 
 import msgspec
 
+from ringgossip._base.log import log
 from ringgossip.content.kinds import Inspection, inspect_source
 from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.record import (
@@ -18,15 +20,18 @@ from ringgossip.content.record import (
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading
 from ringgossip.kinds import Kind
-from ringgossip.storage.files.places import PlaceKind
+from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.opening import locate_inside, unreadable
 from ringgossip.storage.published.prepared import Progress, SourceRead
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
+from ringgossip.storage.snapshots.helper import is_large
 from ringgossip.storage.snapshots.keeping import LiveDatabases
 from ringgossip.storage.snapshots.samples import Sample
+
+_FINISHED_SECONDS = 7 * 86400.0  # A database that is older is not worth the memory for its hashes.
 
 
 class DatabaseReader:
@@ -64,6 +69,8 @@ class DatabaseReader:
             place = self._unsigned.held(known.root, path, None)
             if place is not None:
                 self._live.open_source(place)
+                if rules.live and not reading.moved_to:
+                    self._resume_following(path, place, fingerprint)
                 return SourceRead(place, known, Evidence.SNAPSHOT, known=True)
         if last is not None and _lacks_fields(earlier):
             earlier = self._sampled_again(last, earlier)
@@ -112,6 +119,17 @@ class DatabaseReader:
             deletion=taken.deletion,
         )
         return read._replace(sample=taken.sample, begun_again=begun_again) if rules.has_games else read
+
+    def _resume_following(self, path: Path, place: Place, fingerprint: bytes) -> None:
+        """Spare a large database that has not changed since our last run the pass for its next game."""
+        if not is_large(place.size) or self._live.helper.has_followed(path):
+            return
+        try:
+            is_finished = path.stat().st_mtime < time() - _FINISHED_SECONDS
+            if not is_finished and (manifest := self._holdings.manifests.get(place.root)) is not None:
+                self._live.helper.resume(path, fingerprint, manifest.hashes, manifest.chunk_size)
+        except (OSError, ArtifactRefused, StoreError) as problem:
+            log.info("the next snapshot of %s reads all of it: %s", path, problem)
 
     def _sample_of(self, record: Record) -> bytes:
         """Return a sample of the games of our own version; empty if it had no games.

@@ -14,7 +14,8 @@ from ringgossip.storage.snapshots.check_pacing import CheckPacer
 from ringgossip.storage.snapshots.counting import GameCounter
 from ringgossip.storage.snapshots.damage import DamageCheck
 from ringgossip.storage.snapshots.file_events import file_events
-from ringgossip.storage.snapshots.helper import FOLLOWER_THREAD, FullPass
+from ringgossip.storage.snapshots.helper import FullPass
+from ringgossip.storage.snapshots.helper_process import FOLLOWER_THREAD
 from ringgossip.storage.snapshots.holding import HEARTBEAT_SECONDS, Hold
 from ringgossip.storage.snapshots.reader import can_read
 from ringgossip.storage.snapshots.roster import Roster
@@ -88,6 +89,13 @@ class Followed:
         self.hashes = hashes
         self.chunk_size = chunk_size
         self.taken_at = started
+
+    def resume(self, hashes: bytes, chunk_size: int) -> None:
+        """Make an earlier run's snapshot the reference. The file had its content at `tracker.begin`."""
+        self.tracker.finish()
+        self.hashes = hashes
+        self.chunk_size = chunk_size
+        self.taken_at = time.monotonic()
 
     def continuity(self, sample: bytes) -> Continuity:
         """Return how closely the file was observed since the snapshot that has this sample."""

@@ -2,47 +2,41 @@
 
 The helper is a separate process (`process.py` explains why). It is started on first use, restarted if it
 dies, and exits with the peer, even if the peer is killed. All calls block, so make them from worker threads.
+
+A process takes one snapshot at a time, and a pass over 50 GB takes minutes. So the small databases share one
+process, and a large one gets its own. A database stays with its process, which follows its WAL.
 """
 
 import contextlib
-import json
+import math
 import os
-import select
-import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
-from ringgossip import __version__
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
-from ringgossip._base.processes import command
 from ringgossip.content.descent import NO_DELETION, ROWS, Deletion
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
-from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
+from ringgossip.errors import ArtifactRefused, OperationFailed, SnapshotPostponed, StoreError
 from ringgossip.folders.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom
-from ringgossip.storage.snapshots.hash_lists import HashLists
+from ringgossip.storage.snapshots.helper_process import HANGS_AFTER, WITH_HASHES, HelperProcess
 
 MAX_STALL = 2.0  # Seconds. A snapshot that would block a writer for longer is postponed and reported.
 LOCK_TIMEOUT = 1.0  # Short, because other databases wait meanwhile; the caller retries.
 # quick_check reads 0.2-1.5 GB/s, so up to this size it takes about a second. For larger databases the chunk
 # hashes still guarantee a faithful copy, and `damage.py` checks the changed pages of the source.
 CHECK_UP_TO = 256 << 20
-STOP_SECONDS = 2.0
-# Seconds without helper activity after which it counts as hung, as on an unresponsive file server. This
-# exceeds one sync on a very busy disk. The source is retried after the usual snapshot cooldown.
-HANGS_AFTER = 300.0
-_NO_PROC_FACTOR = 12  # multiplies that timeout where /proc cannot show activity, as on macOS
-FOLLOWER_THREAD = b"wal-follower"  # the name of the helper's thread that reads WALs
+_LARGE_PROCESSES = 4  # Each takes about 30 MiB. Further large databases share them.
+_IDLE_SECONDS = 600.0  # A process without a snapshot for this long is used before another is started.
 _MAX_SOURCES = 1024  # whose last report is kept
 _REPORT_SECONDS = 3600.0  # A database without a snapshot for this long counts as finished.
 
@@ -139,18 +133,26 @@ class SnapshotTaken:
         return Inspection(found.facts, (*found.warnings, self.check_note))
 
 
+@dataclass(frozen=True, slots=True)
+class _Assignment:
+    process: HelperProcess
+    size: int  # of the database at its last snapshot
+
+
+def is_large(size: int) -> bool:
+    """Return whether a pass over a database of this size takes so long that others must not wait for it."""
+    return size > threshold(CHECK_UP_TO)
+
+
 class SnapshotHelper:
-    """The peer's handle on the helper process. Thread-safe; requests run one at a time."""
+    """The peer's handle on the helper processes. Thread-safe."""
 
     def __init__(self, python: str = sys.executable, hangs_after: float = HANGS_AFTER) -> None:
-        self._python = python
-        self._hangs_after = hangs_after
-        self._turn = threading.Lock()
-        self._process: subprocess.Popen[bytes] | None = None
-        self._owner = os.getpid()
-        self._closed = False
-        self._hung = False  # The last request hung.
-        self._lists = HashLists()
+        self._for_small = HelperProcess(python, hangs_after)
+        # Each with the time of its last snapshot.
+        self._for_large = {HelperProcess(python, hangs_after): -math.inf for _ in range(_LARGE_PROCESSES)}
+        self._assigned: dict[str, _Assignment] = {}  # by real path
+        self._assigning = threading.Lock()
         self._following: dict[str, _Following] = {}  # by source
         self._released: list[Path] = []
         self.held: set[Path] = set()  # the sources with `hold: true`
@@ -158,9 +160,8 @@ class SnapshotHelper:
 
     @property
     def pid(self) -> int | None:
-        """The helper's process id while it runs."""
-        process = self._process
-        return process.pid if process is not None and process.poll() is None else None
+        """The id of the first helper process that runs."""
+        return next(filter(None, (process.pid for process in (self._for_small, *self._for_large))), None)
 
     def snapshot(
         self,
@@ -220,6 +221,24 @@ class SnapshotHelper:
         signature, sample = (bytes.fromhex(facts.pop(key)) for key in ("source_signature", "sample"))
         facts["deletion"] = Deletion(*facts["deletion"])
         return SnapshotTaken(hashes=hashes, source_signature=signature, sample=sample, **facts)
+
+    def has_followed(self, source: Path) -> bool:
+        """Return whether `snapshot` or `resume` was called for a database."""
+        return os.path.realpath(source) in self._assigned
+
+    def resume(self, source: Path, fingerprint: bytes, hashes: bytes, chunk_size: int) -> None:
+        """Follow a database from an earlier run's snapshot, so that its next one reads only the changes.
+
+        `hashes` are that snapshot's. This does nothing unless the database still has its `fingerprint`.
+        """
+        request = {
+            "operation": "resume",
+            "source": str(source.absolute()),
+            "signature": fingerprint.hex(),
+            "chunk_size": chunk_size,
+            "hold": self._holds(source),
+        }
+        self._ask(request, None, hashes)
 
     def sample(self, copy: Path) -> bytes:
         """Return a sample of the games in one of our own full copies. Raises `StoreError`."""
@@ -283,7 +302,7 @@ class SnapshotHelper:
 
     def _note_following(self, source: str, facts: dict[str, Any]) -> None:
         """Take the report on following out of a reply."""
-        is_large, why, detail, misses = facts.pop("following")
+        was_large, why, detail, misses = facts.pop("following")
         self.misses += misses
         before = self._following.get(source)
         passes = 0 if before is None else before.passes
@@ -293,7 +312,7 @@ class SnapshotHelper:
             passes = 0
         why_not = None if why is None else FullPass(why)
         found = _Following(
-            reported_at=monotonic(), is_large=is_large, why_not=why_not, detail=detail, passes=passes
+            reported_at=monotonic(), is_large=was_large, why_not=why_not, detail=detail, passes=passes
         )
         put_newest(self._following, source, found, _MAX_SOURCES)
         if why_not is FullPass.NOT_HELD and (before is None or before.detail != detail):
@@ -301,19 +320,8 @@ class SnapshotHelper:
 
     def close(self) -> None:
         """Stop the helper, even in the middle of a copy; later calls raise `PeerGone`."""
-        self._closed = True
-        process = self._process
-        if process is None or self._owner != os.getpid():
-            return
-        with contextlib.suppress(OSError):
-            if process.stdin is not None:
-                process.stdin.close()
-        try:
-            process.wait(STOP_SECONDS)
-        except subprocess.TimeoutExpired:
-            process.kill()
-        with self._turn:
-            self._reap()
+        for process in (self._for_small, *self._for_large):
+            process.close()
 
     def __enter__(self) -> "SnapshotHelper":
         return self
@@ -324,54 +332,9 @@ class SnapshotHelper:
     def _ask(
         self, request: dict[str, Any], made: Path | None, base: bytes = b"", there: bytes = b""
     ) -> tuple[dict[str, Any], bytes]:
-        """Send a request and return the reply. If the helper dies, delete `made` and retry once."""
-        with self._turn:
-            for _attempt in (1, 2):
-                if self._closed:
-                    break
-                # Clean up only a file that this request creates.
-                fresh = made is not None and not os.path.lexists(made)
-                answer = self._exchange(request, base, there)
-                if answer is not None:
-                    return answer
-                self._reap()
-                there = b""  # The file's content is now unknown.
-                if fresh and made is not None:
-                    for suffix in ("", "-wal", "-journal"):
-                        Path(f"{made}{suffix}").unlink(missing_ok=True)
-                if self._hung and not self._closed:
-                    raise StoreError(
-                        f"{request['source']} could not be read in {self._hangs_after:.0f} s: its disk or "
-                        "file server does not answer; other files continue, and this one will be retried"
-                    )
-        if self._closed:
-            raise PeerGone("the snapshot helper was closed")
-        raise StoreError("the snapshot helper process died twice: is this machine out of memory?")
-
-    def _exchange(
-        self, request: dict[str, Any], base: bytes, there: bytes
-    ) -> tuple[dict[str, Any], bytes] | None:
-        """Send one request and return its answer, or None if the helper died."""
-        process = self._running()
-        assert process.stdin is not None and process.stdout is not None
-        has_hashes = request["operation"] == "snapshot"
-        sent = self._lists.encode(base=base, there=there) if has_hashes else b""
-        line = json.dumps({**request, "release": __version__, "blob": len(sent)})
-        try:
-            process.stdin.write(line.encode() + b"\n" + sent)
-            process.stdin.flush()
-            if not self._wait_for_reply(process, process.stdout):
-                return None
-            head = process.stdout.readline()
-            if not head.endswith(b"\n"):
-                return None
-            facts: dict[str, Any] = json.loads(head)
-            blob = _read_exactly(process.stdout, facts.pop("blob"))
-        except (OSError, ValueError):
-            # The pipe broke, or `close` closed it concurrently.
-            return None
-        if blob is None:
-            return None
+        """Send a request to its source's process; return the reply, or raise its error."""
+        process = self._assign(request["source"], is_followed=request["operation"] in WITH_HASHES)
+        facts, blob = process.request(request, made, base, there)
         if "following" in facts:
             self._note_following(request["source"], facts)
         if "error" in facts:
@@ -379,71 +342,32 @@ class SnapshotHelper:
             if isinstance(error, PassVoided):
                 error.cost = facts["cost"]
             raise error
-        return facts, self._lists.decode(blob)["hashes"] if has_hashes else blob
+        return facts, blob
 
-    def _wait_for_reply(self, process: subprocess.Popen[bytes], answers: IO[bytes]) -> bool:
-        """Wait until the helper replies or exits; return False if it hangs or we are closed."""
-        poll = select.poll()
-        poll.register(answers, select.POLLIN)
-        self._hung = False
-        work, since = _activity_of(process.pid), time.monotonic()
-        while not poll.poll(500):
-            before, work, now = work, _activity_of(process.pid), time.monotonic()
-            if self._closed:
-                return False
-            if work != before:
-                since = now
-            elif now - since >= self._hangs_after * (1 if work else _NO_PROC_FACTOR):
-                self._hung = True
-                return False
-        return True
+    def _assign(self, source: str, *, is_followed: bool) -> HelperProcess:
+        """Return the process for a database, and remember it if that process is going to follow it."""
+        path, size = os.path.realpath(source), 0
+        with contextlib.suppress(OSError):  # The helper reports it.
+            size = Path(path).stat().st_size
+        with self._assigning:
+            before = self._assigned.get(path)
+            process = self._choose(before, size)
+            if not is_followed:
+                return process if before is None else before.process
+            put_newest(self._assigned, path, _Assignment(process, size), _MAX_SOURCES)
+            if process in self._for_large:
+                self._for_large[process] = monotonic()
+        if before is not None and before.process is not process:
+            before.process.request({"operation": "forget", "source": path}, None)
+        return process
 
-    def _reap(self) -> None:
-        """Kill and reap the helper, and close its pipes."""
-        process, self._process = self._process, None
-        if process is None:
-            return
-        process.kill()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(STOP_SECONDS)  # A process blocked on a file server may not die until it responds.
-        for pipe in (process.stdin, process.stdout):
-            with contextlib.suppress(OSError):  # Unsent data no longer matters.
-                if pipe is not None:
-                    pipe.close()
-
-    def _running(self) -> subprocess.Popen[bytes]:
-        """Return the helper process, starting it if needed. A forked child starts its own."""
-        process = self._process
-        if process is not None and self._owner == os.getpid() and process.poll() is None:
-            return process
-        try:
-            self._process = subprocess.Popen(
-                command("ringgossip.storage.snapshots.process", self._python),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                cwd="/",
-            )
-        except OSError as problem:
-            raise StoreError(f"the snapshot helper cannot be started: {problem.strerror}") from None
-        self._owner, self._lists = os.getpid(), HashLists()
-        return self._process
-
-
-def _activity_of(pid: int) -> bytes:
-    """Return a value that changes when the process does I/O or its main thread uses CPU time.
-
-    Other threads wake regularly even if the source hangs, and the follower goes on reading other databases.
-    """
-    try:
-        times = Path(f"/proc/{pid}/task/{pid}/stat").read_bytes().rpartition(b")")[2].split()[11:13]
-        for task in Path(f"/proc/{pid}/task").iterdir():
-            if (task / "comm").read_bytes().strip() != FOLLOWER_THREAD:
-                times.append((task / "io").read_bytes())
-        return b" ".join(times)
-    except OSError:
-        return b""
-
-
-def _read_exactly(stream: IO[bytes], length: int) -> bytes | None:
-    got = stream.read(length)
-    return got if len(got) == length else None
+    def _choose(self, before: _Assignment | None, size: int) -> HelperProcess:
+        # Moving a database costs a pass. One that was still small while `cp` wrote it needs a pass anyway.
+        if before is not None and (before.process is not self._for_small or size <= 2 * before.size):
+            return before.process
+        if not is_large(size):
+            return self._for_small
+        long_ago = monotonic() - _IDLE_SECONDS
+        return min(
+            self._for_large, key=lambda process: (process.is_busy, max(long_ago, self._for_large[process]))
+        )

@@ -43,7 +43,7 @@ from ringgossip.storage.files.hashing import Hashing
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
-from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
+from ringgossip.storage.snapshots.following import Followed, follow, followed, forget, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.roster import Run, Summary, summarise
 from ringgossip.storage.snapshots.row_counts import count_up_to
@@ -294,6 +294,32 @@ def _check_changes(known: Followed, target: Path, hashes: bytes, chunk_size: int
             known.damage.judge(state, database)
 
 
+def resume_following(
+    source: str, signature: str, chunk_size: int, hold: bool, base: bytes, there: bytes
+) -> Answer:
+    """Follow `source` from the snapshot with the hashes `base`, if it still has that one's fingerprint."""
+    path = real_path(Path(source))
+    if path in followed or not is_in_wal_mode(path):
+        return {}, b""
+    known = follow(path)
+    known.wal_mode = True
+    known.catch_up()
+    known.tracker.begin(None)
+    # In this order, a commit either changes the fingerprint or is tracked.
+    if known.tracker.is_following and fingerprint(path).hex() == signature:
+        known.resume(base, chunk_size)
+        if hold:
+            known.acquire()
+    return {}, b""
+
+
+def stop_following(source: str) -> Answer:
+    """Forget `source`, a real path, because another process follows it from now on."""
+    if Path(source) in followed:
+        forget(Path(source))
+    return {}, b""
+
+
 def take_fingerprint(source: str) -> Answer:
     """Return the fingerprint of `source`, which changes with every commit."""
     return {}, fingerprint(real_path(Path(source)))
@@ -329,6 +355,8 @@ def release_hold(source: str) -> Answer:
 
 OPERATIONS: dict[str, Callable[..., Answer]] = {
     "snapshot": take_snapshot,
+    "resume": resume_following,
+    "forget": stop_following,
     "fingerprint": take_fingerprint,
     "format": find_format,
     "sample": sample_copy,
@@ -459,6 +487,10 @@ def _reply(request: dict[str, Any], blob: bytes, lists: HashLists) -> Answer:
     if request.pop("release", None) != __version__:
         text = f"ringgossip {__version__} was installed while this peer was running: restart the peer"
         return {"error": "StoreError", "text": text}, b""
+    if request["operation"] == "resume":
+        start_follower()
+        facts, _ = answer(request | lists.decode(blob))
+        return facts, b"" if "error" in facts else lists.encode(hashes=b"")
     return _answer_snapshot(request, blob, lists) if blob else answer(request)
 
 
