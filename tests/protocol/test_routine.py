@@ -15,7 +15,6 @@ from ringgossip.events import (
     VersionLost,
 )
 from ringgossip.protocol.core import Draft
-from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.peer import dispatch
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
@@ -169,34 +168,26 @@ def test_backup_that_stops_following_is_repaired(world, monkeypatch) -> None:
     assert core(world, index).query.visible(KEY).sequence > 12
 
 
-@pytest.mark.parametrize("trainer", [{"ephemeral": True}, {"role": "selfplay"}])
-def test_backups_follow_at_once_without_a_lasting_node_that_wants_the_games(trainer) -> None:
-    world = fleet(**trainer)
+@pytest.mark.parametrize("trouble", ["behind", "ephemeral"])
+def test_backups_follow_every_15_seconds_without_a_current_lasting_trainer(trouble, monkeypatch) -> None:
+    world = fleet(ephemeral=trouble == "ephemeral")
+    if trouble == "behind":
+        monkeypatch.setattr(core(world, TRAINER).machines.transfer, "want", lambda *_, **__: [])
+    for sequence in range(2, 62):
+        play(world, AUTHOR)
+        assert all(
+            core(world, index).query.visible(KEY).sequence >= sequence - 16 for index in backups(world)
+        )
+    for index in backups(world):
+        assert sum(event.artifact == KEY.text for event in told(world, index, ArtifactCompleted)) <= 7
+
+
+def test_backups_of_an_ephemeral_author_follow_at_once_without_a_trainer() -> None:
+    world = world_of(*(PeerSpec(f"p{index}", ephemeral=index == AUTHOR) for index in range(6)))
+    play(world, AUTHOR, seconds=10.0)
     for sequence in range(2, 8):
         play(world, AUTHOR)
         assert newest(world).is_routine and copies(world, sequence) == 3
-
-
-def test_backups_follow_at_once_while_the_trainer_is_behind(world, monkeypatch) -> None:
-    monkeypatch.setattr(core(world, TRAINER).machines.transfer, "want", lambda *_, **__: [])
-    play(world, AUTHOR, seconds=16.0)
-    assert copies(world, 2) == 2
-    play(world, AUTHOR)
-    assert copies(world, 3) == 2
-
-
-def test_author_without_cpu_time_leaves_it_to_a_late_trainer(world, monkeypatch) -> None:
-    sequence = get_ahead(world)
-    monkeypatch.setattr(core(world, TRAINER).machines.transfer, "want", lambda *_, **__: [])
-    monkeypatch.setattr(Lag, "is_overloaded", True)
-    for index in backups(world):
-        lose(monkeypatch, f"p{index}", Batch)
-    play(world, AUTHOR, seconds=20.0)
-    assert copies(world, sequence + 1) == 0
-    world.run(55.0)
-    assert copies(world, sequence + 1) == 0
-    world.run(180.0)
-    assert copies(world, sequence + 1) == 2, "repair covers the batches that were lost"
 
 
 @pytest.mark.parametrize("who", ["author", "trainer", "backup"])

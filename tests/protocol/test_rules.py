@@ -16,7 +16,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, WantChanged
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.policy.weights import rank_of
+from ringgossip.protocol.policy.weights import Lane, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 
@@ -301,4 +301,7 @@ def test_backup_copies_are_requested_after_all_that_is_wanted() -> None:
     assert rules.priority_of(backup) == "background"
     assert rules.rank(backup) > max(rank_of(kind, "background") for kind in KINDS)
     rules.ask(key, 2, "critical")  # as a drain does
-    assert (rules.priority_of(backup), rules.rank(backup)) == ("critical", rank_of("games", "critical"))
+    assert (rules.priority_of(backup), rules.rank(backup, Lane.BULK)) == (
+        "critical",
+        rank_of("games", "critical"),
+    )

@@ -353,22 +353,3 @@ def test_stop_sends_its_last_games_to_the_trainer_before_a_backup() -> None:
     out = hear(machine, A, GetChunks(1, GAMES.root, (0, 2, 4), priority=CRITICAL))
     out += hear(machine, C, GetChunks(1, GAMES.root, (7, 5, 3)))
     assert [who for who, _ in serve(machine, out, 9)] == [A, C, C, C, A, A]
-
-
-@pytest.mark.parametrize(
-    ("lateness", "is_fetching", "is_paused"), [(1, True, True), (1, False, False), (0, True, False)]
-)
-def test_backup_copy_waits_while_our_downloads_lack_cpu_time(
-    lateness: float, is_fetching: bool, is_paused: bool
-) -> None:
-    machine = serving_trainer_and_backups()
-    machine._is_fetching_wanted = lambda: is_fetching
-    for _ in range(2):
-        machine._lag.woken(0.0, lateness)
-    out = hear(machine, A, GetChunks(1, GAMES.root, (0, 2), priority=BACKGROUND), 5.0)
-    out += machine.chunk_sent(A, 1, 0, 65536, 5.1)
-    assert granted(out) == ([(A, 0)] if is_paused else [(A, 0), (A, 2)])
-    if is_paused:
-        assert granted(hear(machine, C, GetChunks(1, GAMES.root, (7,)), 5.2)) == [(C, 7)]
-        machine.chunk_sent(C, 1, 7, 65536, 5.3)
-        assert granted(machine.wake(machine.next_wakeup())) == [(A, 2)]

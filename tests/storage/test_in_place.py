@@ -16,6 +16,7 @@ import pytest
 from four_versions import CHUNK, DATA, download, replica
 from stores import MIB, flip, manifest_of, read_all, record_of
 
+from ringgossip._base.disk_use import DiskUse
 from ringgossip.errors import StoreError
 from ringgossip.storage.incoming import in_place, receiving, spares
 from ringgossip.storage.store import NoRoom, Store
@@ -212,3 +213,32 @@ def test_damaged_redo_file_is_not_applied(tmp_path: Path) -> None:
     with Store.open(tmp_path) as store:
         assert readable_version(replica(tmp_path)) is None and not store.restored.holdings
         assert store.finalise(download(store, 2)).read_bytes() == DATA[2]
+
+
+def test_postponed_update_is_reported_once_when_its_reader_closes(tight: Store) -> None:
+    with replica(tight.data).open("rb"):
+        record = download(tight, 2)
+        with pytest.raises(NoRoom):
+            tight.finalise(record)
+        tight.abandon(record.root, keep=True)
+        assert tight.is_kept_open(record) and not tight.take_closed([record])
+    assert tight.take_closed([record]) == [record.key] and not tight.is_kept_open(record)
+
+
+def test_version_that_a_peer_downloads_causes_no_third_copy(store: Store, monkeypatch) -> None:
+    monkeypatch.setattr(receiving, "IN_PLACE_FROM", 2**40)
+    inode = store.finalise(download(store, 2)).stat().st_ino  # Version 1 is not dropped.
+    assert store.finalise(download(store, 3)).stat().st_ino == inode
+    store.build_spares()
+    assert not store._spares.length
+
+
+def test_interrupted_download_counts_as_free_space(store: Store, monkeypatch) -> None:
+    monkeypatch.setattr("ringgossip.storage.store.disk_use", lambda _: DiskUse(100 * MIB, 0))
+    manifest = manifest_of(os.urandom(5 * MIB), CHUNK)
+    record = record_of(manifest, "shard.npz", kind="npz")
+    store.reserve(record)
+    store.begin_partial(record, manifest)
+    assert store.disk_use().free == 0
+    store.abandon(record.root, keep=True)
+    assert store.disk_use().free >= record.size

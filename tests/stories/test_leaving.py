@@ -50,7 +50,7 @@ def test_two_drained_nodes_do_not_rely_on_each_other(gap: float) -> None:
 
 
 def test_oracle_catches_nodes_that_rely_on_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Drain, "set_leaving", lambda *arguments: [])
+    monkeypatch.setattr(Drain, "set_leaving", lambda *_, **__: [])
     with pytest.raises(AssertionError, match=r"drain .*only copy"):
         two_drains(3)
 
