@@ -236,15 +236,19 @@ class ArtifactLost(Event):
 
 @frozen
 class ArtifactExpired(Event):
-    """Its retention has ended: it is unlisted, and replicas that are not pinned are removed."""
+    """Its retention has ended: it is unlisted, and replicas that are not pinned are removed.
+
+    If a mirror has ended it, `rollback` to the version `undo_to` brings it back from the history.
+    """
 
     artifact: str
     sequence: int
+    undo_to: int = 0
 
 
 @frozen
 class ArtifactSetAside(Event):
-    """A mirror has ended it. It is no longer delivered, but the last one of its series stays for a while."""
+    """A mirror has ended it. It is no longer delivered, but stays in the history for a while."""
 
     artifact: str
     sequence: int

@@ -109,17 +109,25 @@ class _VersionFields(NamedTuple):
 class Version(_VersionFields, LikeDataclass):
     """One version of a name that living members hold; `published_at` is None for authors before 0.3.0."""
 
-    __slots__ = ()
+    # Programs unpack the tuple, so its length is fixed: later additions are attributes only.
+    name = ""
+    ended_at: float | None = None  # when it was overwritten or ended, in Unix seconds, if that is known
+
+    def noted(self, *, name: str, ended_at: float | None) -> Self:
+        """Set the attributes that are not part of the tuple, and return the version."""
+        vars(self).update(name=name, ended_at=ended_at)
+        return self
 
     @classmethod
     def read(cls, data: Mapping[str, Any]) -> "Version":
         """Return a version from its `as_dict`; keys that a newer peer adds are ignored."""
         known = {**data, "holders": tuple(data["holders"])}
-        return cls(*(known[field] for field in cls._fields))
+        version = cls(*(known[field] for field in cls._fields))
+        return version.noted(name=data.get("name", ""), ended_at=data.get("ended_at"))
 
     def as_dict(self) -> dict[str, Any]:
         """Return the version as JSON-compatible data."""
-        return {**self._asdict(), "holders": list(self.holders)}
+        return {**self._asdict(), "holders": list(self.holders), "name": self.name, "ended_at": self.ended_at}
 
 
 class _ReceiptFields(NamedTuple):

@@ -9,8 +9,13 @@ class DiskUse:
 
     used: int
     free: int
+    evictable: int = 0  # the part of `free` that our own optional files still take
 
     @property
     def share(self) -> float:
         """The used fraction, from 0 to 1."""
         return self.used / (self.used + self.free) if self.used + self.free else 1.0
+
+    def without(self, size: int) -> "DiskUse":
+        """Return this reading with `size` bytes of optional files counted as free."""
+        return DiskUse(max(0, self.used - size), self.free + size, self.evictable + size)

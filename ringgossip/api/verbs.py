@@ -155,8 +155,11 @@ class Verbs:
     # --- lifecycle --------------------------------------------------------------------------------
 
     @waiting()
-    def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
-        """Return the versions of `name` that live members hold, from all authors, newest first."""
+    def versions(self, kind: str, name: str | None = None, *, origin: str | None = None) -> list[Version]:
+        """Return the versions of `name` that live members hold, from all authors, newest first.
+
+        Without a name, return all overwritten and ended versions that can be brought back, the latest first.
+        """
 
     @waiting()
     def rollback(

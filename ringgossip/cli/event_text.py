@@ -1,5 +1,7 @@
 """Format each event as one line of text, for the peer's log and for `ringgossip watch`."""
 
+import shlex
+
 from ringgossip import events
 from ringgossip._base.text import bytes_text, count_text, names_text, printable, seconds_text, utc_text
 from ringgossip.events import Event
@@ -93,7 +95,6 @@ _TEMPLATES: dict[type[Event], str] = {
     events.PublicationWithdrawn: "{artifact}@{sequence} is no longer served from here: {reason}",
     events.ArtifactLost: "{artifact} is lost: no living node holds any version of it",
     events.ArtifactSetAside: "{artifact}@{sequence} is set aside; `rollback` can still bring it back",
-    events.ArtifactExpired: "{artifact}@{sequence} expired; its replicas are removed unless they are pinned",
     events.NodeRetired: "{name} was retired: its artifacts are no longer listed; files stay where they are",
     events.TransferStalled: "{artifact}@{sequence} makes no progress: {reason}",
     events.BadChunk: "{name} sent a wrong chunk of {artifact} (number {index})",
@@ -165,6 +166,13 @@ def _sentence(event: Event) -> str:
             return (
                 f"{_version(event)} was published twice with different content; all nodes keep the same one"
             )
+        case events.ArtifactExpired() if event.undo_to:
+            kind, origin, name = event.artifact.split("/", 2)
+            options = ["--to", str(event.undo_to), "--origin", origin]
+            words = [*options, "--", kind, name] if name.startswith("-") else [kind, name, *options]
+            return f"{_version(event)} expired; to undo that, run `ringgossip rollback {shlex.join(words)}`"
+        case events.ArtifactExpired():
+            return f"{_version(event)} expired; its replicas are removed unless they are pinned"
         case events.ArtifactWithdrawn():
             return f"{_version(event)} was withdrawn by the node that published it; files stay where they are"
         case events.VersionLost():

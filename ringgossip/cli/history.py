@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import bytes_text, nodes_text
+from ringgossip._base.text import bytes_text, nodes_text, printable
 from ringgossip.cli.artifacts import copies_option, receipt_text, timeout_option
 from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
 from ringgossip.cli.output import count_only, emit, table
@@ -17,26 +17,48 @@ if TYPE_CHECKING:
 
 @click.command("versions", epilog=KINDS_HELP)
 @click.argument("kind")
-@click.argument("name")
+@click.argument("name", required=False)
 @click.option("--origin", metavar="NODE", help="Only the versions that NODE published.")
 @data_option
 @json_option
-def versions_command(kind: str, name: str, origin: str | None, data: Path | None, as_json: bool) -> None:
+def versions_command(
+    kind: str, name: str | None, origin: str | None, data: Path | None, as_json: bool
+) -> None:
     """List the versions of NAME that live nodes hold, from all origins, newest first.
 
-    Holders keep older versions if they were published with --keep-versions, or under a `retention:` rule with
-    `versions`.
+    Without NAME, list the history: all that was overwritten or deleted, and that `rollback` or
+    `wait --version` can bring back. To keep more, use --keep-versions, or a `retention:` rule with `versions`.
     """
     with local_client(data) as client:
         found = client.versions(kind, name, origin=origin)
     emit(
         {"versions": [version.as_dict() for version in found]},
         as_json,
-        lambda: _table(found) if found else f"No version of {kind} {name} is available.",
+        lambda: _history_text(kind, found) if name is None else _versions_text(kind, name, found),
     )
 
 
-def _table(found: "list[Version]") -> str:
+def _history_text(kind: str, found: "list[Version]") -> str:
+    if not found:
+        return f"No living node has a history of {kind}."
+    rows = [
+        (
+            printable(version.name),
+            version.sequence,
+            version.origin,
+            bytes_text(version.size),
+            _time(version.ended_at),
+            nodes_text(version.holders),
+        )
+        for version in found
+    ]
+    titles = ("name", "version", "origin", "size", "ended (UTC)", "holders")
+    return table(titles, rows, right=("version", "size"), shorten={"holders": count_only})
+
+
+def _versions_text(kind: str, name: str, found: "list[Version]") -> str:
+    if not found:
+        return f"No version of {kind} {name} is available."
     return table(
         ("version", "origin", "published (UTC)", "size", "holders"),
         [

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from ringgossip._base.text import bytes_text, printable
+from ringgossip._base.text import bytes_text, count_text, printable
 from ringgossip.cli.options import Seconds, data_option, json_option, local_client
 from ringgossip.cli.output import emit, note, table
 
@@ -62,7 +62,9 @@ def offload_command(kind: str, path: Path, data: Path | None, as_json: bool, **o
 
 
 @click.command("gc")
-@click.option("--force", is_flag=True, help="Also remove copies that no other node pledges to keep.")
+@click.option(
+    "--force", is_flag=True, help="Also remove the history, and copies that no other node pledges to keep."
+)
 @dry_run_option
 @data_option
 @json_option
@@ -79,6 +81,10 @@ def gc_command(force: bool, dry_run: bool, data: Path | None, as_json: bool) -> 
 def _gc_text(done: Mapping[str, Any]) -> str:
     used = [(printable(name), bytes_text(size)) for name, size in done["usage"].items() if size]
     parts = [table(("in the data folder", "size"), used, right=("size",))]
+    if (history := done.get("history")) and history["files"]:
+        size = f"{bytes_text(history['bytes'])} in {count_text(history['files'], 'file')}"
+        budget = bytes_text(history["budget_bytes"])
+        parts.append(f"Of that, the history takes {size}, within a budget of {budget}; --force frees it.")
     verb = "would remove" if done["dry_run"] else "removed"
     for title, entries in ((verb, done["removed"]), ("stays", done["kept"])):
         largest = sorted(entries, key=lambda entry: -entry["bytes"])[:_MAX_ROWS]

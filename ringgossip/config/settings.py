@@ -348,6 +348,11 @@ class DiskRules:
     )
     floor_percent: float = key(PERCENT, "always stop games and npz below this free share", default=0.0)
     floor_bytes: int = key(size(0), "receive nothing below this free space", default=2 * 2**30)
+    history_bytes: int | None = key(
+        size(0),
+        "room for the history of shared folders; none: a tenth of the disk, up to 20 GB",
+        default=None,
+    )
 
     def __post_init__(self) -> None:
         if not 0 < self.resume_percent <= self.stop_percent <= 100:

@@ -339,12 +339,25 @@ class Catalog:
 
     def has_history(self, newest: Record) -> bool:
         """Return whether the older versions of an artifact can be listed, fetched and rolled back to."""
-        unlisted = self.unlisted(newest)
-        return (
-            not unlisted
-            or self.is_renamed(newest)
-            or (unlisted is Unlisted.EXPIRED and newest.is_undoable_end)
-        )
+        return not self.unlisted(newest) or self.is_renamed(newest) or self.has_ended_with_history(newest)
+
+    def has_ended_with_history(self, newest: Record) -> bool:
+        """Return whether a mirror has ended an artifact, and not its user or a rule of `retention:`."""
+        if self.unlisted(newest) is not Unlisted.EXPIRED:
+            return False
+        end = self.history_terms(newest)
+        return (end.withdrawn or end is not newest) and bool(end.life.undoable or end.life.history_from)
+
+    def history_terms(self, newest: Record) -> Record:
+        """Return the record that governs an artifact's history: the newest, or another trainer's cutoff."""
+        if newest.withdrawn or not newest.series or not self.cutoffs.ends(newest):
+            return newest
+        others = (other for other in self.named(newest.kind, newest.name) if other.origin != newest.origin)
+        return next((other for other in others if other.life.cutoff and not other.life.newest), newest)
+
+    def is_in_history(self, record: Record, newest: Record) -> bool:
+        """Return whether holders may keep a version in their trash, given its artifact's newest record."""
+        return 0 < newest.life.history_from <= record.sequence and self.has_history(newest)
 
     def retired_certificates(self, name: str) -> int:
         """Return how many certificates of a node are retired, by its name or by their token."""

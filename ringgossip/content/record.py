@@ -157,6 +157,9 @@ class Life(NamedTuple):
     went_back_at: int = 0
     # Since 0.7.0: like `parts`, but of the exact names, which tell the folders of two ranks apart.
     file_names: bytes = b""
+    # Since 0.8.0: holders may keep the versions from this sequence on (`replicas/trash.py`); 0: none.
+    # Unlike `since`, it stays when a mirror ends the name. In a draft, any other value than 0 requests that.
+    history_from: int = 0
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -262,6 +265,7 @@ _PROTECTIONS: Final = (
     _Protection(("parts",), "a checkpoint that lacks files may replace it"),
     _Protection(("partners",), "it may be delivered without the files that were saved with it"),
     _Protection(("file_names",), "it is not merged with the files that other machines save into it"),
+    _Protection(("history_from",), "holders keep no further history of it"),
     _Protection(("lifetime_from",), "a rule may change its lifetime"),
     _Protection(("series",), "it is not marked as one of a series"),
     _Protection(("position",), "it may take another place in its series"),

@@ -84,6 +84,48 @@ def partners_of(record: Record) -> Partners:
     return partners
 
 
+class Members(NamedTuple):
+    """The files of one save, by name, and the partners that could not be found."""
+
+    files: dict[str, Record]
+    missing: dict[str, bytes]
+
+
+def members_of(record: Record, versions: Callable[[str], Iterable[Record]]) -> Members:
+    """Return the save of a version, which comes first. `versions` yields the known ones of a name.
+
+    This is the only definition of a save's members: all that can be reached by following partners.
+    """
+    saved_at = record.life.published_at
+
+    def find(name: str, root: bytes) -> Record | None:
+        fitting = (file for file in versions(name) if file.root.startswith(root) and not file.withdrawn)
+        # The same bytes may have been in several saves.
+        return min(fitting, key=lambda file: abs(file.life.published_at - saved_at), default=None)
+
+    return _follow(record.name, record, partners_of, find)
+
+
+def _follow(
+    name: str,
+    record: Record,
+    partners: Callable[[Record], Partners],
+    find: Callable[[str, bytes], Record | None],
+) -> Members:
+    members = Members({name: record}, {})
+    unvisited = list(partners(record).items())
+    while unvisited:
+        partner, root = unvisited.pop()
+        if partner in members.files or partner in members.missing:
+            continue
+        if (file := find(partner, root)) is None:
+            members.missing[partner] = root
+        else:
+            members.files[partner] = file
+            unvisited += partners(file).items()
+    return members
+
+
 class WholeSaves:
     """Chooses, for each name, the latest version that is ahead of none of its partners.
 
@@ -115,13 +157,9 @@ class WholeSaves:
 
     def save_of(self, name: str) -> list[Record]:
         """Return the chosen versions of a name and of all that it depends on; none without a whole save."""
-        chosen: dict[str, Record | None] = {}
-        names = [name]
-        while names:
-            if (other := names.pop()) not in chosen:
-                record = chosen[other] = self.choose(other)
-                names += () if record is None else self._partners(record)
-        return list(filter(None, chosen.values()))
+        if (record := self.choose(name)) is None:
+            return []
+        return list(_follow(name, record, self._partners, lambda other, _: self.choose(other)).files.values())
 
     def _candidates(self, name: str) -> list[Record] | None:
         if name not in self._left:

@@ -122,7 +122,6 @@ class Engine:
         self._own_addresses = own_addresses(ports.address, config.seeds)
         nonce = boot_nonce()
         self._signer = signer = CredentialsSigner(credentials)
-        store.limit_reserve(lambda: self.config.disk)
         kept = restore_keys(credentials.gossip_keys, store.data, signer)
         self.core = PeerCore(
             cluster=config.cluster,
@@ -136,6 +135,7 @@ class Engine:
             rng=BufferedRandom(),
             now=trio.current_time(),
         )
+        store.limit_reserve(lambda: self.config.disk, self.core.query.trash_bytes)
         keys, cluster = credentials.gossip_keys, credentials.cluster
         self.resolver = Resolver(pools.names)
         self._black_holes = BlackHoles()

@@ -5,7 +5,7 @@
 - All copies are slowly rehashed (scrubbing), to find corruption that leaves those three unchanged. Scrubbing
   slows down during transfers, but never stops. A damaged copy is repaired from other peers.
 - A published file that the user deleted is reported to the core, which releases our copy once that is safe.
-- Spares and delta bases are deleted within seconds when the disk runs short.
+- Spares, delta bases and the trash are deleted within seconds when the disk runs short.
 - Disk usage is reported to the core, which uses it to decide what this peer accepts.
 - A data folder that is not writable, or was removed, is reported for as long as the problem lasts.
 - Certificate expiry is reported in advance, because no peer accepts an expired certificate.
@@ -96,6 +96,8 @@ class Housekeeping:
             before, moved = moved, self._moved()
             try:
                 self._host.count("damaged_copies", await self._workers.call(self._sweep))
+                if self._host.core.query.trash_bytes():  # It must make way before a program fills the disk.
+                    await self._measure_disk()
                 rate = self._scrubbing.bytes_per_second if trio.current_time() >= idle_until else 0
                 is_resting = not rate
                 if self._store.unsure()[0]:
@@ -121,12 +123,15 @@ class Housekeeping:
         counters = self._host.counters
         return counters.get("chunk_bytes_received", 0) + counters.get("chunk_bytes_sent", 0)
 
+    async def _measure_disk(self) -> None:
+        use = await self._workers.call(self._store.disk_use)
+        self._host.perform(self._disk_changed(use, trio.current_time()))
+
     async def _watch_folder(self) -> None:
         await trio.sleep(_STARTUP_DELAY)
         while True:
             try:
-                use = await self._workers.call(self._store.disk_use)
-                self._host.perform(self._disk_changed(use, trio.current_time()))
+                await self._measure_disk()
                 reason = await self._workers.call(self._store.why_unwritable)
             except OperationFailed as error:  # no worker thread could be started
                 reason = str(error)

@@ -16,6 +16,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     version to hand over     the artifact                              unsent SEQUENCE the sequence
     first seen               the artifact                              first_seen      Unix milliseconds
     set aside                the artifact                              set_aside       the end's sequence
+    version in the trash     the artifact                              trash SEQUENCE  its end, Unix ms
     failed disk writes       the artifact                              tries           their count
 
 Requests, pins and evictions are in `policy/persisted_flags.py`. Rows with the flags `can sni` and `stopped`
@@ -47,6 +48,7 @@ _REMOVED = "had "
 _UNSENT = "unsent "
 _FIRST_SEEN = "first_seen"
 _SET_ASIDE = "set_aside"
+_TRASH = "trash "
 _TRIES = "tries"
 _REPLACED = "replaced"
 
@@ -217,6 +219,17 @@ def set_aside(rows: FlagRows) -> dict[ArtifactKey, int]:
 def store_set_aside(key: ArtifactKey, sequence: int) -> Remember:
     """Persist that a checkpoint was set aside after the end with this sequence; 0 deletes the row."""
     return Remember(key, _SET_ASIDE, sequence)
+
+
+def trashed(rows: FlagRows) -> dict[tuple[ArtifactKey, int], int]:
+    """Return the versions in the trash as (artifact, sequence), each with the time at which it ended."""
+    named = ((key, flag.removeprefix(_TRASH), time) for key, flag, time in rows if flag.startswith(_TRASH))
+    return {(key, int(sequence)): time for key, sequence, time in named if sequence.isdecimal()}
+
+
+def store_trashed(key: ArtifactKey, sequence: int, ended_at: int) -> Remember:
+    """Persist that a version is in the trash; the time 0 deletes the row."""
+    return Remember(key, f"{_TRASH}{sequence}", ended_at)
 
 
 def failed_tries(rows: FlagRows) -> dict[ArtifactKey, int]:

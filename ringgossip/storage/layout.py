@@ -354,6 +354,7 @@ class Space:
         self.min_free_bytes = min_free_bytes
         self._promised: dict[bytes, tuple[int, Path]] = {}  # root -> its size and its file
         self.rules: Callable[[], DiskRules | None] = lambda: None  # the limits of `disk:` in effect
+        self.trash: Callable[[], int] = lambda: 0  # bytes that count as free for those limits
         self._lock = RLock()
 
     def reserve(
@@ -409,7 +410,7 @@ class Space:
         if (
             rules is not None
             and use is not None
-            and disk_stops(False, DiskUse(use.used + size, use.free - size), rules)
+            and disk_stops(False, DiskUse(use.used + size, use.free - size).without(self.trash()), rules)
         ):
             return False
         return self.stays_plenty(size)

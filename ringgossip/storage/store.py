@@ -695,8 +695,9 @@ class Store:
             return False  # A disk error, which reads and writes will report.
         return not os.path.samestat(found, os.fstat(self._lock.fileno()))
 
-    def limit_reserve(self, rules: Callable[[], DiskRules]) -> None:
-        """Keep spares and delta bases only while the disk is within these limits."""
+    def limit_reserve(self, rules: Callable[[], DiskRules], trash: Callable[[], int] = lambda: 0) -> None:
+        """Keep spares and delta bases only while the disk, without `trash` bytes, is within `rules`."""
+        self._space.trash = trash
         self._space.rules = rules
 
     def stored(self, is_backup: Callable[[Record], bool]) -> Stored:
@@ -710,7 +711,7 @@ class Store:
         """
         found = disk_use(self._layout.data)
         spares = self._spares.length + self._spares.interrupted_bytes()
-        return None if found is None else DiskUse(max(0, found.used - spares), found.free + spares)
+        return None if found is None else found.without(spares)
 
     def manifest_of(self, record: Record) -> Manifest | None:
         """Return the chunk hashes of a version that we hold."""

@@ -379,6 +379,39 @@ Entries = Annotated[bytes, Bytes(72 * 1000, multiple=72)]
 Entry = Annotated[bytes, Bytes(72, 72, multiple=72)]
 
 
+MAX_HISTORY_ROWS = 500
+
+
+@frozen
+class HistoryWanted(Message):
+    """Requests a `HistoryList` of one kind; an empty `origin` or `name` stands for any.
+
+    With a name and `sequence`, or a time `near` in Unix milliseconds, the receiver lists nothing. It
+    announces those versions of its trash instead, and serves them for a while. This needs the ability `history`.
+    """
+
+    request: Request
+    kind: Annotated[str, Text(64)]
+    origin: Annotated[str, Text(256)]
+    name: Annotated[bytes, Bytes(1000)]  # UTF-8. The decoder would escape some characters of a text.
+    sequence: Count = 0
+    near: Count = 0
+
+
+# A version that is no longer current: origin, name, sequence, size, and the Unix milliseconds at which it was
+# published and ended.
+HistoryRow = tuple[Annotated[str, Text(256)], Annotated[str, Text(1000)], Count, Count, Count, Count]
+
+
+@frozen
+class HistoryList(Message):
+    """A part of the answer to `HistoryWanted`."""
+
+    request: Request
+    rows: Annotated[tuple[HistoryRow, ...], Items(MAX_HISTORY_ROWS)]
+    last: bool
+
+
 MAX_VERSIONS_WANTED = 500  # as many as one `Records` carries
 
 
@@ -898,6 +931,8 @@ MESSAGES: dict[int, type[Message]] = {
     43: HoldingsList,
     44: Relayed,
     45: AbsentHolder,
+    46: HistoryWanted,
+    47: HistoryList,
     50: Interest,
     51: Have,
     52: HaveMore,

@@ -187,7 +187,7 @@ class Judge:
         return self._absences.deleted[record.name].was_held and not (holders or self.is_copied(record))
 
     def may_be_a_mistake(self, settling: Settling, verdict: Verdict) -> bool:
-        """Holders keep nothing of what another node than its author ends, so only a rotation may do that."""
+        """What another node than its author ends has only the trash to protect it, so it needs a rotation."""
         record = verdict.records[0]
         if record.origin == self._core.name:
             return False

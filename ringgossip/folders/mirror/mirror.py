@@ -60,9 +60,9 @@ class Mirror:
         self.problems = self._report.problems
         self._due = -math.inf
         self.is_tight = False
-        self.needed_shares: set[Record] = set()  # deleted, and no later step of their job is safe yet
+        self.needed_shares: set[Record] = set()  # deleted, but a job on several machines may need them
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
-        self.stranded: list[Record] = []  # those of `needed_shares` whose other copies were on a lost machine
+        self.stranded: list[Record] = []  # those of `needed_shares` that have to outlast a restart
 
     @property
     def may_hold_space(self) -> bool:
@@ -125,9 +125,18 @@ class Mirror:
                 idle += verdict.records if self._copies.is_idle(verdict, now) else ()
             else:
                 self._keep_share(verdict, now)
+        self._keep_beside_other_trainers(rotated)
         releases = self._copies.releasable(settling, rotated, idle, free)
         self._copies.note_ended(record for record in rotated if record in ends)
         return Decisions(list(ends.items())[:_BATCH], releases)
+
+    def _keep_beside_other_trainers(self, deleted: list[Record]) -> None:
+        """Keep our copies until their names end, and then move those that are set aside into the store."""
+        query = self._query
+        self.needed_shares.update(filter(query.has_other_trainer, filter(query.is_ours, deleted)))
+        ended = list(filter(query.has_other_trainer, filter(query.is_ours, self._copies.ending)))
+        self.needed_shares.update(ended)
+        self.stranded += ended
 
     def _keep_share(self, verdict: Verdict, now: float) -> None:
         """The machine with the copy of our share may be lost before it has sent its own of the next step."""

@@ -16,6 +16,12 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
     """Return the `usage` before the run, and the `removed` and `kept` items with their reasons."""
     workers, data = engine.pools.downloads, engine.store.data
     before = await workers.call(partial(usage.usage, data))
+    query = engine.core.query
+    history = {
+        "files": len(query.trash()),
+        "bytes": query.trash_bytes(),
+        "budget_bytes": query.trash_budget(),
+    }
     own = (record for record in engine.core.query.held() if record.origin == engine.core.name)
     request = GcRequest(dry_run, force, frozenset(filter(engine.store.is_users_file, own)))
     rows: list[GcRow] = await engine.request(request)
@@ -47,6 +53,7 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
     return {
         "dry_run": dry_run,
         "usage": before,
+        "history": history,
         "removed_bytes": sum(item["bytes"] for item in removed),
         "removed": removed,
         "kept": kept,

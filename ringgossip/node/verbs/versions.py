@@ -15,7 +15,6 @@ from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.folders.mirror.resuming import ResumePoint, broken_step_of, is_content_at, thinner_saves
-from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
@@ -32,6 +31,8 @@ from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.requests.answers import (
     ArrivalRequest,
     Arrived,
+    HistoryRequest,
+    KeptVersion,
     RollbackRequest,
     RolledBack,
     VersionsRequest,
@@ -64,21 +65,25 @@ class VersionVerbs:
         self._publisher = publisher
         self._warned = ""
 
-    async def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
-        """Return the versions of `name` that live members hold, the current one first."""
+    async def versions(
+        self, kind: str, name: str | None = None, *, origin: str | None = None
+    ) -> list[Version]:
+        """Return the versions of `name` that live members hold, the current one first; or the history."""
         self._engine.require_open()
-        request = VersionsRequest(normalise_kind(kind), require_artifact_name(name), origin)
-        found: list[tuple[Record, list[PeerId]]] = await self._engine.request(request)
-        return [
-            Version(
-                record.origin,
-                record.sequence,
-                record.life.published_at / 1000 or None,
-                record.size,
-                tuple(sorted(BUCKET_NAME if one == BUCKET else self._query.name_of(one) for one in holders)),
-            )
-            for record, holders in found
-        ]
+        request = HistoryRequest(
+            normalise_kind(kind), "" if name is None else require_artifact_name(name), origin
+        )
+        found: list[KeptVersion] = await self._engine.request(request)
+        return list(map(self._to_version, found))
+
+    def _to_version(self, kept: KeptVersion) -> Version:
+        holders = sorted(
+            BUCKET_NAME if peer == BUCKET else self._query.name_of(peer) for peer in kept.holders
+        )
+        version = Version(
+            kept.key.origin, kept.sequence, kept.published_at / 1000 or None, kept.size, tuple(holders)
+        )
+        return version.noted(name=kept.key.name, ended_at=kept.ended_at / 1000 or None)
 
     async def wait_for(
         self,

@@ -12,6 +12,7 @@ Likewise a pointer must not get there before its target.
 
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
+from functools import partial
 from itertools import filterfalse
 from typing import Final
 
@@ -21,7 +22,7 @@ from ringgossip.content.order import is_mirrored, mirror_series, position
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
-from ringgossip.content.saves import partners_of
+from ringgossip.content.saves import members_of, partners_of
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.protocol.bucket.contents import Contents
@@ -110,23 +111,16 @@ class Successors:
             return False
         if not all(steps.is_whole(file, self.has_content) for file in of_each_step.values()):
             return False
-        unvisited = [file for file in files if not file.withdrawn]
-        visited = set(unvisited)
-        while unvisited:
-            file = unvisited.pop()
-            roots = partners_of(file)
-            # A partner may be `latest`, whose stored version would otherwise name the step that ends.
-            for partner in self._partners(file):
-                if (
-                    partner not in visited
-                    and not partner.withdrawn
-                    and partner.root.startswith(roots[partner.name])
-                ):
-                    if not self._contents.has(partner):
-                        return False
-                    visited.add(partner)
-                    unvisited.append(partner)
-        return True
+        saved: set[Record] = set()
+        for file in files:
+            if not file.withdrawn and file not in saved:
+                saved.update(members_of(file, partial(self._listed_beside, file)).files.values())
+        # A member may be `latest`, whose stored version would otherwise name the step that ends.
+        return all(map(self._contents.has, saved.difference(files)))
+
+    def _listed_beside(self, record: Record, name: str) -> list[Record]:
+        newest = self._catalog.get(record.key._replace(name=name))
+        return [] if newest is None or self._catalog.unlisted(newest) else [newest]
 
     def _awaits_possible_successors(self, end: Record) -> bool:
         """A mirror of 0.6.0 may have replaced a name by any listed file, of any machine of its job."""

@@ -279,14 +279,14 @@ class Authorship:
         out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, end)
         return out + self.publish(draft, now)
 
-    def cut_off(self, record: Record, now: float) -> Out:
+    def cut_off(self, record: Record, now: float, *, keeps_history: bool = False) -> Out:
         """End another author's mirrored version, by an ended record of ours under its name."""
         key = record.key._replace(origin=self._signer.certificate.name)
         known = self._catalog.get(key)
         if self.is_busy(key) or (known is not None and not self._catalog.unlisted(known)):
             return []
         last = max(part.life.published_at for part in (record, self._bundle_of(record.key) or record))
-        end = Life(expired=True, series=record.series, cutoff=last + 1)
+        end = Life(expired=True, series=record.series, cutoff=last + 1, history_from=int(keeps_history))
         stamp = LEFTOVER_STAMP if known is None else known.stamp  # It must not hide an author that returns.
         draft = replace(draft_of(REPUBLICATION, record), withdrawn=True, life=end, forced=True, stamp=stamp)
         return self.publish(draft, now)

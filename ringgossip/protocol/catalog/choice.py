@@ -140,9 +140,13 @@ class Choice:
             default=None,
         )
 
-    def available(self, slot: Slot) -> list[tuple[Record, list[PeerId]]]:
+    def available(self, slot: Slot, *, across_ends: bool = False) -> list[tuple[Record, list[PeerId]]]:
         """Return the versions that living members hold, the latest first, each with those members."""
-        found = [version for newest in self.records(slot) for version in self._history.available(newest.key)]
+        found = [
+            version
+            for newest in self.records(slot)
+            for version in self._history.available(newest.key, across_ends=across_ends)
+        ]
         return sorted(found, key=lambda version: precedence(version[0]))
 
     def delivery(

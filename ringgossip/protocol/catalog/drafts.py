@@ -60,6 +60,7 @@ def _with_history(known: Record, life: Life, has_ended: bool) -> Life:
     before = known.life
     life = life._replace(
         since=known.sequence if has_ended else before.since,
+        history_from=_history_from(known, has_ended) if life.history_from else 0,
         resumed_from=before.resumed_from,
         resumed_at=before.resumed_at,
         earlier_runs=before.earlier_runs,
@@ -68,6 +69,14 @@ def _with_history(known: Record, life: Life, has_ended: bool) -> Life:
     if before.cutoff > life.cutoff and life.series in (0, before.series):
         return life._replace(series=before.series, cutoff=before.cutoff, cutoff_count=before.cutoff_count)
     return life
+
+
+def _history_from(known: Record, has_ended: bool) -> int:
+    """A script clears its folder by mistake, and saves the same names again: the history spans that end."""
+    is_ended_by_mirror = known.withdrawn and (known.life.history_from or known.life.undoable)
+    if has_ended and not is_ended_by_mirror:
+        return known.sequence + 1
+    return known.life.history_from or known.life.since + 1
 
 
 def _is_offloaded(known: Record, draft: Draft) -> bool:
@@ -84,6 +93,9 @@ def _of_amendment(known: Record, draft: Draft, life: Life) -> Life:
     before = known.life
     return life._replace(
         since=max(life.since, draft.life.since),
+        # `withdraw --up-to` ends that part of the history too.
+        history_from=life.history_from
+        and (draft.life.since + 1 if draft.life.since > life.since else life.history_from),
         published_at=before.published_at or life.published_at,
         modified_ns=before.modified_ns,
         preexisting=before.preexisting,

@@ -111,6 +111,11 @@ class RetentionRules:
         by_rule = next((rule.versions for rule in self._matching(key.kind, key.name) if rule.versions), None)
         return key.kind == "models" and not life.one_version and by_rule != 1
 
+    def _allows_history(self, key: ArtifactKey, life: Life) -> bool:
+        """Return whether a name's kind has a history, and the user has not chosen its number of versions."""
+        is_chosen = life.one_version or any(rule.versions for rule in self._matching(key.kind, key.name))
+        return key.kind in ("models", "npz", "files") and not is_chosen
+
     def will_expire(self, key: ArtifactKey, life: Life) -> bool:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""
         if life.is_exempt and not life.series:
@@ -131,6 +136,13 @@ class RetentionRules:
         if not life.position and subject_of(key.name) == key.name:
             life = life._replace(position=self._positions.assign(draft, life))
         subject = self._catalog.get(key._replace(name=subject_of(key.name)))
+        # A name that a folder has shared keeps its history, also if a command publishes the next version.
+        is_shared = life.undoable or life.history_from or (subject is not None and subject.life.history_from)
+        life = life._replace(
+            history_from=int(
+                bool(is_shared) and self._allows_history(key._replace(name=subject_of(key.name)), life)
+            )
+        )
         if subject is None or subject.key == key:
             life = life._replace(undoable=life.undoable and self._allows_undo(key, life))
         elif subject.series:
@@ -219,9 +231,11 @@ class RetentionRules:
         is_current = self._catalog.get(record.key) == record and not self._authorship.is_busy(record.key)
         if not (is_current and self._may_sign(now)):
             return []
+        is_by_mirror = bool(end.series) or end.renamed  # The command `expire` gives no series.
         if record.origin != self._name:
-            return self._authorship.cut_off(record, now)
-        is_guess = bool(end.series) and not end.renamed  # The command `expire` gives no series.
+            return self._authorship.cut_off(record, now, keeps_history=is_by_mirror)
+        is_guess = is_by_mirror and not end.renamed
+        end = end._replace(history_from=int(is_by_mirror and self._allows_history(record.key, record.life)))
         end = end._replace(undoable=is_guess and self._allows_undo(record.key, record.life))
         return self._authorship.withdraw(REPUBLICATION, record.key, now, end)
 

@@ -35,6 +35,7 @@ def rollback_draft(
     )
     life = life._replace(
         partners=partners,
+        history_from=terms.history_from,
         one_version=terms.one_version,
         lifetime_from=terms.lifetime_from if current == own else 0,
     )

@@ -50,6 +50,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # empty            Accepts an empty file of the kind `models`.
 # formats          Tells JSON Lines from SQLite by a record's epoch, and not by its name.
 # awaits           Takes reports of absent holders (see `replicas/awaiting.py`).
+# history          Answers queries about its trash (see `replicas/recall.py`).
 # leaf             Uses relays, but does not act as one.
 # leaving          Has begun a drain, so no node may rely on its copies.
 # drained          That drain is no mere stop, so repair does not wait for its return.
@@ -65,6 +66,7 @@ PLANES = "planes"
 EMPTY = "empty"
 FORMATS = "formats"
 AWAITS = "awaits"
+HISTORY = "history"
 LEAF = "leaf"
 LEAVING = "leaving"
 DRAINED = "drained"
@@ -89,7 +91,15 @@ def our_abilities(
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
     peer.
     """
-    words = (*_READ_BY_0_6, EMPTY, FORMATS, AWAITS, JOINED if joined else _ENROLLED, f"{_STREAMS}{streams}")
+    words = (
+        *_READ_BY_0_6,
+        EMPTY,
+        FORMATS,
+        AWAITS,
+        HISTORY,
+        JOINED if joined else _ENROLLED,
+        f"{_STREAMS}{streams}",
+    )
     optional: tuple[str, ...] = (COMPRESSION, PLANES) if can_compress() else ()
     optional += (FILES.name,) if has_files() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)

@@ -82,6 +82,8 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.BatchWanted], lambda m, x, peer, _, now: m.batches.requested(x, peer, now), MEMBERSHIP),
     **_message(_ANTI_ENTROPY, on_records.comparison_received),
     **_message([wire.VersionsWanted], lambda m, x, peer, _, now: m.history.answer(x, peer)),
+    **_message([wire.HistoryWanted], lambda m, x, peer, _, now: m.recall.answer(x, peer, now)),
+    **_message([wire.HistoryList], lambda m, x, peer, _, now: m.recall.listed(x, peer)),
     # Chunks.
     **_message(
         _FROM_HOLDERS,

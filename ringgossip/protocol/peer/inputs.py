@@ -100,10 +100,7 @@ class PeerCore:
             return effects
         out, scope = m.schedule.wake(now)
         if scope is ALL:
-            dropped, gone = m.versions.drop_superseded(now, m.guard.is_superseded)
-            out += dropped
-            for record in gone:
-                out += on_copies.no_longer_held(m, record, now)
+            out += on_copies.drop_superseded(m, now)
             out = on_records.compared(m, out, now)
         return finish(m, out, now, scope)
 
@@ -160,6 +157,7 @@ class PeerCore:
             m.retention.rules_changed(now)
             m.keep.tick(now)
         m.retention_rules.changed(None, now)
+        m.trash.limits_changed(now)
         out += m.serving.set_limits(settings.bandwidth.send_bytes_per_second, settings.budget, now)
         m.forwarding.change(settings.forward, now)
         out += m.transfer.set_limits(settings.bandwidth.receive_bytes_per_second, now)
@@ -192,6 +190,8 @@ class PeerCore:
         """Apply a new disk usage reading; None means unknown."""
         m = self.machines
         before, was = m.rules.facts(), m.rules.disk
+        m.trash.disk_measured(disk, now)
+        disk = m.trash.as_free(disk)
         out = m.rules.disk_changed(disk, now)
         m.undo.disk_measured(now)
         out += m.backups.disk_measured(now)
@@ -468,7 +468,9 @@ class PeerCore:
         m = self.machines
         if up_to is not None:
             return finish(m, m.authorship.end_older(ticket, key, up_to, now), now)
-        return finish(m, m.authorship.withdraw(ticket, key, now, Life(renamed=renamed)), now)
+        known = m.catalog.get(key) if renamed else None
+        end = Life(renamed=renamed, history_from=0 if known is None else known.life.history_from)
+        return finish(m, m.authorship.withdraw(ticket, key, now, end), now)
 
     def mark_renamed(self, record: Record, now: float) -> list[Effect]:
         """End the deliveries of a name that stays listed, unless `record` is outdated. Nothing answers."""
@@ -603,6 +605,7 @@ class PeerCore:
     def reserve_refused(self, root: bytes, reason: str, now: float) -> list[Effect]:
         """Handle a failed `Reserve`."""
         m = self.machines
+        m.trash.limits_changed(now)
         return finish(m, m.transfer.phases.reserve_refused(root, reason, now), now)
 
     def pages_found(self, root: bytes, found: dict[bytes, bytes], now: float) -> list[Effect]:

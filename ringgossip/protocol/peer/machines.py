@@ -68,6 +68,7 @@ from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.predecessors import Predecessors
+from ringgossip.protocol.replicas.recall import Recall
 from ringgossip.protocol.replicas.relaying import Relaying
 from ringgossip.protocol.replicas.repair import Pushes, Repair
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
@@ -75,6 +76,7 @@ from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.protocol.replicas.survivors import Substitution, Survivors
+from ringgossip.protocol.replicas.trash import Trash, disk_at_start
 from ringgossip.protocol.replicas.undo import Undo
 from ringgossip.protocol.replicas.unsent import UnsentVersions
 from ringgossip.protocol.replicas.verification import Verification
@@ -154,7 +156,7 @@ class Machines:
             held_sequence=lambda key: self.placement.held_sequence(key),
             is_unreadable=lambda record, asked: self.shared_storage.is_unreadable(record, asked),
             now=now,
-            disk=restored.disk,
+            disk=disk_at_start(restored),
             visible=lambda key: self.versions.visible(key),
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
             would_evict=lambda record: self.keep.would_evict(record),
@@ -346,6 +348,8 @@ class Machines:
             is_being_signed=lambda record: self.authorship.is_signing_content_of(record),
         )
         self.undo: Undo = Undo(context, guard=self.guard, keep=self.keep)
+        self.trash: Trash = Trash(context, restored.disk)
+        self.recall = Recall(context, self.trash)
         self.expiry = Expiry(
             context,
             guard=self.guard,
@@ -354,7 +358,9 @@ class Machines:
             caught_up=self._has_compared,
         )
         self.predecessors = Predecessors(context, self.guard)
-        self.stragglers = Stragglers(self.catalog, self.transfer, self.last_checkpoints)
+        self.stragglers = Stragglers(
+            self.catalog, self.transfer, self.last_checkpoints, self.placement.save_of
+        )
         self.series = Series(self.catalog)
         self.retention_rules: RetentionRules = RetentionRules(
             context, series=self.series, authorship=self.authorship
@@ -489,7 +495,7 @@ class Machines:
             self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
-            self.announcing, self.batches, self.backups, self.awaiting,
+            self.announcing, self.batches, self.backups, self.awaiting, self.trash,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(
@@ -511,7 +517,8 @@ class Machines:
         self.catalog.restore_archive(() if restored.archive is None else restored.archive.entries())
         for record in restored.records:
             self.catalog.admit(record)
-        self.versions.restore(restored.holdings, restored.history)
+        holdings = self.trash.restore(restored.holdings, restored.flags)
+        self.versions.restore(holdings, restored.history)
         for own in (one for one in self.versions.all_visible() if one.origin == self.name):
             self.unsent_versions.published(own, self.context.started_at)
         self.replica_map.restore()
@@ -521,7 +528,7 @@ class Machines:
         for record in self.catalog.records():
             self.authorship.note_going_back(record)
             self.outline.update(record)
-        self.keep.restore(restored.flags, restored.holdings)
+        self.keep.restore(restored.flags, holdings)
         self.membership.catalog_changed()
         for key, sequence, priority in self.flags.asked():
             self.rules.ask(key, sequence, priority)

@@ -6,13 +6,24 @@ from ringgossip.content.record import Record, anchor_of, unpack_record
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactEvicted,
+    ArtifactSetAside,
     ArtifactShrank,
     CopyConfirmed,
     PublicationWithdrawn,
     StorageTrouble,
 )
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import Cause, Evict, Out, RemoveCopy, SendLocation, Source, Tell, UnreadableHere
+from ringgossip.protocol.core import (
+    Cause,
+    Drop,
+    Evict,
+    Out,
+    RemoveCopy,
+    SendLocation,
+    Source,
+    Tell,
+    UnreadableHere,
+)
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
@@ -63,7 +74,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     is_update = before is not None and record.is_routine and anchor_of(before) == anchor_of(record)
     concerned, audience = _to_notify(m, record, is_update and not is_asked, now)
     out = m.replica_map.held(record, concerned, now, audience)
-    out += m.serving.root_completed(record.root, now)
+    out += m.trash.arrived(record, now) + m.serving.root_completed(record.root, now)
     if replaced is not None:
         out += no_longer_held(m, replaced, now)
     if keeps_before and before is not None:
@@ -110,11 +121,12 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
 
     With `deleted`, the user removed the source of our own version; it is then pulled only on request.
     """
+    out = m.trash.forget(record)
     if not m.inventory.holds(record):
-        return []
+        return out
     m.clean_ups.losing(record)
     m.versions.lost(record)
-    out = no_longer_held(m, record, now)
+    out += no_longer_held(m, record, now)
     if record.origin == m.name:
         out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
     if deleted:
@@ -138,6 +150,8 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     record = leaving.record
     names = tuple(sorted(map(m.membership.name_of, leaving.holders)))
     newest = m.versions.visible(record.key) == record
+    goes_into_trash = leaving.cause in (Cause.EXPIRED, Cause.UNDO_OVER) and m.trash.takes(record)
+    was_delivered = newest and not m.undo.is_set_aside(record.key)
     m.versions.lost(record, let_go=True)
     out: Out = []
     if newest:
@@ -149,8 +163,20 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     if leaving.cause is Cause.REDUNDANT:
         m.rules.predecessor_removed(now)
     out += m.earlier.removed(leaving) + no_longer_held(m, record, now)
+    if goes_into_trash:
+        out += m.trash.put(record, now)
+        return [*out, Tell(ArtifactSetAside(record.key.text, record.sequence))] if was_delivered else out
     event = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
-    return [*out, Evict(record), Tell(event)]
+    return [*out, Evict(record), Tell(event), *m.trash.forget(record)]
+
+
+def drop_superseded(m: Machines, now: float) -> Out:
+    """Delete the versions that no claim keeps any more, or put them into the trash."""
+    out: Out = []
+    for record in m.versions.drop_superseded(now, m.guard.is_superseded):
+        out += m.trash.put(record, now) if m.trash.takes(record) else [Drop(record), *m.trash.forget(record)]
+        out += no_longer_held(m, record, now)
+    return out
 
 
 def no_longer_held(m: Machines, record: Record, now: float) -> Out:

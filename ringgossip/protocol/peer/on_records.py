@@ -6,6 +6,7 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import is_older
 from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, publication_of
+from ringgossip.content.sidecars import is_bundle
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactConflict,
@@ -156,7 +157,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     if not listed:
         out += m.requests.entered(record, now)
         return out + ended(m, record, now)
-    return out + _listed(m, record, before, sender, now)
+    return out + m.trash.superseded(record, before) + _listed(m, record, before, sender, now)
 
 
 def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
@@ -182,13 +183,21 @@ def _report(m: Machines, record: Record, was_listed: bool, now: float) -> Out:
     if not unlisted:
         return [Tell(ArtifactAnnounced(artifact, record.sequence, record.size))]
     if unlisted is Unlisted.EXPIRED:
-        return [Tell(ArtifactExpired(artifact, record.sequence))] if was_listed else []
+        return [Tell(_expiry_event(m, record))] if was_listed else []
     out: Out = []
     if unlisted is Unlisted.NOT_PERMITTED:
         out += m.event_throttle.tell(record.origin, ArtifactNotPermitted(artifact, record.sequence), now)
     if record.withdrawn:
         out.append(Tell(ArtifactWithdrawn(artifact, record.sequence)))
     return out
+
+
+def _expiry_event(m: Machines, record: Record) -> ArtifactExpired:
+    can_be_undone = m.catalog.has_ended_with_history(record) and not (
+        record.life.renamed or is_bundle(record)
+    )
+    last_version = record.sequence - record.withdrawn
+    return ArtifactExpired(record.key.text, record.sequence, last_version if can_be_undone else 0)
 
 
 def _listed(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
@@ -263,7 +272,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     m.rules.forget(key)
     m.repair.gone(key)
     m.survivors.ended(key)
-    out = m.flags.forget(key)
+    out = m.flags.forget(key) + m.trash.superseded(m.catalog.in_memory(key.hash) or record, None)
     out += m.stragglers.ended(key, now) + m.earlier.ended(key)
     return out + m.requests.ended(key.hash, m.catalog.unlisted(record).value, now)
 
@@ -271,7 +280,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
 def expired(m: Machines, notice: Expired, now: float) -> Out:
     """Handle a record whose lifetime has just ended."""
     record = notice.record
-    return [Tell(ArtifactExpired(record.key.text, record.sequence)), *ended(m, record, now)]
+    return [Tell(_expiry_event(m, record)), *ended(m, record, now)]
 
 
 # --- our own records ------------------------------------------------------------------------------

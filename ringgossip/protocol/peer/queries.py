@@ -130,6 +130,9 @@ class Queries(MemberQueries):
         self.kept = m.versions.kept
         self.is_ours = m.versions.is_ours
         self.undo_copies = m.undo.copies
+        self.has_other_trainer = m.undo.has_other_trainer
+        self.trash = m.trash.records
+        self.trash_budget = m.trash.budget
         self.predecessors = m.predecessors.kept
         self.extractable = m.extraction.candidates
         self.is_pinned = m.flags.is_pinned
@@ -238,6 +241,10 @@ class Queries(MemberQueries):
     def disk(self) -> DiskUse | None:
         """Return the last disk usage reading; None if there is none."""
         return self._m.rules.disk
+
+    def trash_bytes(self) -> int:
+        """Return the size of the trash. Thread-safe."""
+        return self._m.trash.size
 
     def pins(self) -> list[ArtifactKey]:
         """Return the artifacts that are pinned on this node."""

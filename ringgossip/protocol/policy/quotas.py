@@ -127,6 +127,12 @@ class Quotas:
                 return account, limit
         return None
 
+    def room(self, record: Record) -> list[tuple[Account, int]]:
+        """Return the accounts that limit a version, each with the bytes that it has left."""
+        return [
+            (account, max(0, limit - self._used.get(account, 0))) for account, limit in self._limits(record)
+        ]
+
     def is_short(self, record: Record) -> bool:
         """Return whether an account of this held version is over its limit, or has no room for another."""
         return any(

@@ -144,11 +144,16 @@ class Guard:
             (Claim.UNCOLLECTED, self._awaits_collector(record)),
             (Claim.UNCOMPARED, is_visible and self._needs_successor(record.key)),
             (Claim.EARLIER_ARRIVING, self._versions.awaits_earlier(record)),
-            (Claim.SET_ASIDE, is_visible and self._is_set_aside(record.key)),
+            (Claim.SET_ASIDE, self._is_set_aside(record.key) if is_visible else self._is_recalled(record)),
         ):
             if applies:
                 claims |= claim
         return claims
+
+    def _is_recalled(self, record: Record) -> bool:
+        """Return whether a user has just requested this earlier version of a name that a mirror has ended."""
+        newest = self._catalog.get(record.key) if self._versions.is_leased(record) else None
+        return newest is not None and self._catalog.has_ended_with_history(newest)
 
     def _is_kept_as_own(self, record: Record) -> bool:
         """Return whether we list a revoked node's games again, under a name from `cli/kept_games.py`."""

@@ -7,7 +7,7 @@ message, verified like any other. An older record never enters the catalog or a 
 
 - Holders are queried first, then other linked peers, which may have seen the record.
 - History ends at the last withdrawal or expiry of an artifact, but not because its file was renamed.
-  After a mirror has ended a name, its history lasts until the name is used again.
+  If a mirror has ended the name, users can still fetch what came before, also once it is saved again.
 - Nothing happens here unless a caller requests it, so an idle peer pays only for the bounded cache.
 """
 
@@ -84,15 +84,20 @@ class History:
 
     # --- what is available ------------------------------------------------------------------------
 
-    def available(self, key: ArtifactKey) -> list[tuple[Record, list[PeerId]]]:
-        """Return the known versions that living members hold, newest first, each with those members."""
+    def available(self, key: ArtifactKey, *, across_ends: bool = False) -> list[tuple[Record, list[PeerId]]]:
+        """Return the known versions that living members hold, newest first, each with those members.
+
+        No rule may fall back to a version from before the name last ended, so those need `across_ends`.
+        """
+        newest = self._catalog.get(key)
+        ended_at = 0 if newest is None else self.ended_at(newest)
         found = []
         held = self._versions.held(key)
         holders = self._holders(key)
         for entry, record in self.known(key).items():
             peers = [*holders.get(entry, ()), *([self._membership.me] if record in held else ())]
-            peers += [BUCKET] if self._bucket.serves(record) else []
-            if peers:
+            peers += [BUCKET] if self._bucket.serves(record) and record.sequence > ended_at else []
+            if peers and (across_ends or record.sequence > ended_at):
                 found.append((record, peers))
         return sorted(found, key=lambda version: -version[0].sequence)
 
@@ -105,12 +110,12 @@ class History:
         later = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
         return len(later) >= max(1, newest.life.versions)
 
-    def _sequences(self, key: ArtifactKey) -> range:
-        """Return the sequences since the last withdrawal or expiry; none for an unlisted artifact."""
+    def sequences(self, key: ArtifactKey) -> range:
+        """Return the sequences that users can fetch: those since the user last ended the artifact."""
         newest = self._catalog.get(key)
         if newest is None or not self._catalog.has_history(newest):
             return range(0)
-        return range(self.ended_at(newest) + 1, newest.sequence + 1)
+        return range(newest.life.history_from or self.ended_at(newest) + 1, newest.sequence + 1)
 
     def ended_at(self, newest: Record) -> int:
         """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
@@ -118,7 +123,7 @@ class History:
 
     def known(self, key: ArtifactKey) -> dict[bytes, Record]:
         """Return the verified records of an artifact's history, by entry."""
-        sequences = self._sequences(key)
+        sequences = self.sequences(key)
         newest = self._catalog.get(key)
         if newest is None:
             return {}
@@ -146,7 +151,7 @@ class History:
 
     def _missing(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the older versions that living members hold and whose records we lack, newest first."""
-        older = self._sequences(key)[:-1]
+        older = self.sequences(key)[:-1]
         known = self.known(key)
         missing = [
             (entry, peers)
@@ -163,7 +168,9 @@ class History:
             self._ended_at.pop(record.key, None)
             if record.life.since < before.sequence and not before.life.renamed:
                 put_newest(self._ended_at, record.key, before.sequence, MAX_CACHED)
-        has_ended = record.withdrawn and not (record.life.renamed or record.life.undoable)
+        has_ended = record.withdrawn and not (
+            record.life.renamed or record.life.undoable or record.life.history_from
+        )
         if has_ended or (before.withdrawn and not before.life.renamed):
             self._cached -= len(self._cache.pop(record.key, ()))
         elif not before.withdrawn:
@@ -260,7 +267,7 @@ class History:
         """
         key = record.key
         newest = self._catalog.get(key)
-        if record != newest and lease:
+        if lease and (record != newest or self._catalog.is_unlisted(key)):
             self._versions.lease(record, now)
         if newest is None or record in self._versions.held(key):
             return []

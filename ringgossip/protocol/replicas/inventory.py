@@ -15,7 +15,7 @@ from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
 from ringgossip.identity import PeerId
 from ringgossip.protocol.catalog.going_back import ends_of_runs
-from ringgossip.protocol.core import NEVER, Cause, Drop, Effect, Finalise, Notice
+from ringgossip.protocol.core import NEVER, Cause, Finalise
 from ringgossip.protocol.replicas.claims import Claim, blocking
 
 MAX_SUPERSEDED = 2  # versions of one artifact that stay only because peers are downloading them
@@ -318,6 +318,13 @@ class Versions:
             self._requested.add(record)
         self._check_at = min(self._check_at, now + LEASE)
 
+    def recall(self, record: Record, now: float) -> None:
+        """Hold and lease a version from the trash. It does not become visible, so it is not delivered."""
+        if not self._inventory.holds(record):
+            self._inventory.add(record)
+            self._add_older(record, False, now)
+        self.lease(record, now)
+
     def is_leased(self, record: Record) -> bool:
         """Return whether a caller has recently requested this exact version."""
         return record in self._leases
@@ -437,15 +444,13 @@ class Versions:
             del self._visible[key]
             self._mark(key, Claim.NONE if let_go else Claim.ONLY_ONE_LEFT, 0.0)
 
-    def drop_superseded(
-        self, now: float, may_go: Callable[[Record, float], bool]
-    ) -> tuple[list[Effect | Notice], list[Record]]:
-        """Drop the versions that no claim keeps; return effects and what is no longer held.
+    def drop_superseded(self, now: float, may_go: Callable[[Record, float], bool]) -> list[Record]:
+        """Stop holding the versions that no claim keeps, and return them.
 
         `may_go` is the guard's verdict. We learn when our own claims end, and poll for the others.
         """
         if now < self._check_at:
-            return [], []
+            return []
         self._end_leases(now)
         keys = self._unsettled
         self._unsettled = {}
@@ -460,7 +465,7 @@ class Versions:
                     self._check(key, now + _RECHECK)
         for record in gone:
             self.lost(record)
-        return [Drop(record) for record in gone], gone
+        return gone
 
     def _end_leases(self, now: float) -> None:
         for record in [record for record, until in self._leases.items() if until <= now]:

@@ -38,7 +38,8 @@ class _Cutoff(NamedTuple):
     valid_for: int  # new records until it is recomputed
 
 
-def _counts_toward_newest(record: Record) -> bool:
+def counts_toward_newest(record: Record) -> bool:
+    """Return whether a version takes one of the places of `keep: {newest}`."""
     return not (is_bundle(record) or is_marker(record) or is_extract(record.key))
 
 
@@ -142,9 +143,9 @@ class KeepRules:
         counted.sort(key=self._order)
         total = sum(record.size for record in counted)
         found = []
-        later = sum(map(_counts_toward_newest, counted))
+        later = sum(map(counts_toward_newest, counted))
         for record in counted:
-            later -= _counts_toward_newest(record)
+            later -= counts_toward_newest(record)
             if rule.newest is not None and later >= rule.newest:
                 reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
             elif rule.seconds is not None and self._is_too_old(record, [rule]):

@@ -13,7 +13,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import extract_name, extract_name_for
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import partners_of
+from ringgossip.content.saves import Members, members_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET, Contents
@@ -81,6 +81,7 @@ class Placement:
         # The bucket counts as one lasting copy.
         self.bucket = Contents(self._catalog, KeyHolders(self._membership, self._rules))
         self._declined: dict[tuple[ArtifactKey, PeerId], None] = {}  # offers for which a peer had no room
+        self._last_save = Members({}, {})
         self.draining = False  # In a drain, an ephemeral holder is better than none.
         # The versions for which the drain finds too few members -> whether no later version can stand in.
         self.unsecured: dict[Record, bool] = {}
@@ -104,10 +105,31 @@ class Placement:
         A trainer overwrites `model` and `optimizer`, and vanishes when only `model` has left. The previous
         `model` is then the one that fits the only `optimizer` that there is.
         """
+        has_lost_files = any(key[:2] == record.key[:2] for key in self.fallbacks)
+        return has_lost_files and any(key in self.fallbacks for key in self._rest_of_next_save(record))
+
+    def may_be_of_last_whole_save(self, record: Record) -> bool:
+        """Like `is_of_last_whole_save`, but also true while we cannot know, as just after our start."""
+        newest = filter(None, map(self._catalog.get, self._rest_of_next_save(record)))
+        listed = (file for file in newest if not self._catalog.unlisted(file))
+        return any(not (self.living(self.holders(file)) or self.bucket.serves(file)) for file in listed)
+
+    def _rest_of_next_save(self, record: Record) -> list[ArtifactKey]:
+        """Return the other files of the save that has replaced an earlier version here."""
         visible = self._versions.visible(record.key)
-        if not self.fallbacks or visible is None or visible == record or not record.life.partners:
-            return False
-        return any(record.key._replace(name=name) in self.fallbacks for name in partners_of(visible))
+        if visible is None or visible == record or not record.life.partners:
+            return []
+        save = self.save_of(visible)
+        return [
+            record.key._replace(name=name) for name in (*save.files, *save.missing) if name != record.name
+        ]
+
+    def save_of(self, record: Record) -> Members:
+        """Return the members of a version's save, among the records that this peer knows."""
+        # Callers go through the files of a save in turn, so the last whole answer spares them a square.
+        if self._last_save.missing or self._last_save.files.get(record.name) != record:
+            self._last_save = members_of(record, lambda name: self._older(record.key._replace(name=name)))
+        return self._last_save
 
     def living(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """Return those of these peers that are alive or only suspected."""

@@ -5,10 +5,12 @@ So the downloads of one save per series go on for as long as they progress. The 
 keep those versions meanwhile, and this node afterwards, until it has a newer one.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import Members
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.content.steps import numbered_folders
 from ringgossip.protocol.core import NEVER, Out
@@ -21,7 +23,14 @@ _CHECK: Final = 5.0
 class Stragglers:
     """The state machine for the downloads that outlive their artifact's expiry."""
 
-    def __init__(self, catalog: Catalog, transfer: Transfer, last_checkpoints: LastCheckpoints) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        transfer: Transfer,
+        last_checkpoints: LastCheckpoints,
+        save_of: Callable[[Record], Members],
+    ) -> None:
+        self._save_of = save_of
         self._catalog = catalog
         self._transfer = transfer
         self._last_checkpoints = last_checkpoints
@@ -32,7 +41,8 @@ class Stragglers:
         """Stop the download of an artifact that is no longer listed, unless it may finish."""
         record = self._transfer.under_way(key)
         if record is not None and self._may_finish(record, now):
-            others = [other for other in self._finishing if _are_rivals(other, record)]
+            save = self._save_of(record)
+            others = [other for other in self._finishing if _are_rivals(other, record, save)]
             if all(self._transfer.under_way(other.key) != other for other in others):
                 self._finishing[record] = None
                 self._due = min(self._due, now + _CHECK)
@@ -72,9 +82,9 @@ class Stragglers:
         return self._due
 
 
-def _are_rivals(one: Record, other: Record) -> bool:
+def _are_rivals(one: Record, other: Record, save_of_other: Members) -> bool:
     """Return whether two versions are of one series, but not of one save, as the files of two ranks are."""
-    is_same_save = one.life.partners and one.life.published_at == other.life.published_at
+    is_same_save = save_of_other.files.get(one.name) == one
     folders = numbered_folders(one.name)[-1:]
     is_same_step = one.origin != other.origin and folders and folders == numbered_folders(other.name)[-1:]
     return one != other and one.series == other.series and not (is_same_save or is_same_step)

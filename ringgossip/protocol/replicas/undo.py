@@ -12,7 +12,10 @@ such a step as `Life.undoable`, and each holder then keeps what it had before:
 These copies serve `versions`, `wait --version` and `rollback`. They go a week after the step, or when the
 disk, a quota or `keep:` needs their room. A disk that refuses games with or without them gains nothing by
 their removal, so they stay while the next model fits. Only those of the last whole save are delivered,
-repaired and handed over, and outlast the week.
+repaired and handed over, and outlast the week. What leaves this protection goes into the trash (`trash.py`).
+
+An author sets only one thing aside: its last ended save, while another trainer writes the same series. That
+machine may be lost with the only copy, and the ranks' files of the last whole step would be incomplete.
 """
 
 from collections.abc import Iterator
@@ -24,6 +27,7 @@ from ringgossip.content.order import position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
+from ringgossip.content.steps import SAME_STEP
 from ringgossip.events import ArtifactSetAside
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
@@ -36,7 +40,7 @@ WEEK: Final = 7 * 86400.0
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles many steps
 _INTERVAL: Final = 30.0
 _NEXT_SAVE: Final = 2  # It takes room for a replica and for a delivered copy.
-_TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
+ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
 _ONE_SAVE: Final = 5000  # the same for the files of a save of 0.6.0, which names no partners of new files
 
 
@@ -80,10 +84,9 @@ class Undo:
         """Carry out an expiry that the guard allows: remove the copy, or set it aside."""
         record = removal.record
         end = self._catalog.get(record.key)
-        if end is None or not end.is_undoable_end or self._versions.visible(record.key) != record:
+        if end is None or not self._catalog.has_history(end) or self._versions.visible(record.key) != record:
             return [removal]
-        # Sidecars stay as long as their file does. An author's copy is the file that the user has deleted.
-        if (is_bundle(record) or self._versions.is_ours(record)) and not self._versions.is_leased(record):
+        if not self._is_protected(record, end) and not self._versions.is_leased(record):
             return [removal]
         self._ends[record.key] = end
         # Otherwise all that we had pledged to a draining trainer would pile up here for ten minutes.
@@ -93,6 +96,22 @@ class Undo:
             flag_rows.store_set_aside(record.key, end.sequence),
             Tell(ArtifactSetAside(record.key.text, record.sequence)),
         ]
+
+    def _is_protected(self, record: Record, end: Record) -> bool:
+        # Sidecars stay as long as their file does. An author's copy is the file that the user has deleted.
+        if not end.is_undoable_end or is_bundle(record):
+            return False
+        return not self._versions.is_ours(record) or self.has_other_trainer(record)
+
+    def has_other_trainer(self, record: Record) -> bool:
+        """Return whether we hold a file that another node has saved in this series, at about this time."""
+        since = record.life.published_at - SAME_STEP
+        others = (
+            other
+            for other in self._context.inventory.of_series(record.series)
+            if other.origin != record.origin
+        )
+        return record.kind == "models" and any(other.life.published_at >= since for other in others)
 
     def forget(self, key: ArtifactKey) -> Out:
         """Stop treating an artifact as set aside: it has a new record, or its copy is gone."""
@@ -153,7 +172,7 @@ class Undo:
         """Return the copies that are set aside, except the last checkpoint of each author's series."""
         by_series: dict[tuple[str, int], list[Record]] = {}
         for record in self._set_aside():
-            if not is_bundle(record) and not self._versions.is_ours(record):
+            if self._is_protected(record, self._ends[record.key]):
                 by_series.setdefault((record.origin, self._ends[record.key].series), []).append(record)
         staying = {record for ended in by_series.values() for record in self._last_checkpoint(ended)}
         return set(self._set_aside()) - staying
@@ -162,18 +181,20 @@ class Undo:
         """Return the files of the checkpoint that ended last; of several that ended at once, the newest."""
         ended_at = {record: self._ends[record.key].life.published_at for record in ended}
         latest = max((not is_marker(record), ended_at[record]) for record in ended)[1]
-        together = [record for record in ended if ended_at[record] >= latest - _TOGETHER]
+        together = [record for record in ended if ended_at[record] >= latest - ENDED_TOGETHER]
         last = max(together, key=lambda record: (not is_marker(record), position(record)))
         if last.life.partners:
-            return [record for record in together if record == last or _are_of_one_save(record, last)]
+            save = self._context.placement.save_of(last).files
+            return [record for record in together if record.name in save or save.keys() & partners_of(record)]
         return [record for record in together if position(last)[0] - position(record)[0] <= _ONE_SAVE]
 
     def _is_too_old(self, record: Record, now: float) -> bool:
-        if self._context.placement.is_of_last_whole_save(record):
+        if self._context.placement.may_be_of_last_whole_save(record):
             return False
         clock = self._context.clock
         wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
         step = self._ends.get(record.key) or self._versions.visible(record.key) or record
+        step = self._catalog.history_terms(step)
         if step.withdrawn and 0 < record.expires_at <= wall:
             return True  # `seconds` would have ended it by now.
         return wall >= step.life.published_at / 1000 + WEEK
@@ -210,11 +231,6 @@ class Undo:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
-
-
-def _are_of_one_save(record: Record, other: Record) -> bool:
-    """A program may go on after its save has left, and those files name the earlier ones."""
-    return record.life.published_at == other.life.published_at or record.name in partners_of(other)
 
 
 def _grown(disk: DiskUse, growth: int) -> DiskUse:

@@ -3,8 +3,9 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.filters import Conditions, Value
+from ringgossip.identity import PeerId
 
 MOVED = "moved"
 PRESENT = "already_present"
@@ -172,6 +173,28 @@ class VersionsRequest(NamedTuple):
     origin: str | None = None
 
 
+class HistoryRequest(NamedTuple):
+    """Like `VersionsRequest`, for people: with the trash, and without a name for a whole kind.
+
+    The answer is a list of `KeptVersion`.
+    """
+
+    kind: str
+    name: str = ""
+    origin: str | None = None
+
+
+class KeptVersion(NamedTuple):
+    """One row of `versions`. The times are Unix milliseconds; `ended_at` is 0 if it is current or unknown."""
+
+    key: ArtifactKey
+    sequence: int
+    size: int
+    published_at: int
+    ended_at: int
+    holders: list[PeerId]
+
+
 class RollbackRequest(NamedTuple):
     """Publish the content of version `to` again. The answer is `RolledBack`."""
 
@@ -226,4 +249,12 @@ class OffloadRequest(NamedTuple):
     timeout: float = 3600.0
 
 
-Request = WaitRequest | VersionsRequest | RollbackRequest | ArrivalRequest | GcRequest | OffloadRequest
+Request = (
+    WaitRequest
+    | VersionsRequest
+    | HistoryRequest
+    | RollbackRequest
+    | ArrivalRequest
+    | GcRequest
+    | OffloadRequest
+)

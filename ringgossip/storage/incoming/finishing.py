@@ -110,7 +110,7 @@ class Finishing:
                 return self._add_predecessor(record, held)
             return self._rename_version(record, held, arrival.keep_predecessor)
         partial = self._receiving.complete(record)
-        replica_stays = arrival.keep_predecessor or arrival.as_predecessor
+        replica_stays = arrival.keep_predecessor or arrival.as_predecessor or self._follows_history(record)
         met_reader = False
         if partial.lender is not None and partial.lender.replica is not None:
             partial.verify()
@@ -129,6 +129,11 @@ class Finishing:
         if met_reader:
             self._spares.note_reader(record.key)  # Only now, because the copy may have taken minutes.
         return (yield from self._replace(arrival, partial, folders))
+
+    def _follows_history(self, record: Record) -> bool:
+        """Return whether the replica is the last state of a log that a mirror had ended before this one."""
+        before = self._holdings.table.before(record) if record.life.since else None
+        return before is not None and 0 < record.life.history_from <= before.sequence <= record.life.since
 
     # --- a new content ----------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
+from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import Restored
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage.files.disk import ChunkChanged, Signature, remove
@@ -176,6 +177,8 @@ def _find_copies(
 def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> frozenset[Record]:
     """Drop the versions that have a newer one here; return those that stay as history instead."""
     history: list[Record] = []
+    trashed = flag_rows.trashed(holdings.index.ask(tables.flags))
+    rows = [row for row in rows if (row.record.key, row.record.sequence) not in trashed]
     # Rows are sorted by sequence, so the last one of each artifact wins.
     newest = {row.record.key: row.record for row in rows if holdings.table.version(row.record) is not None}
     for row in rows:
@@ -184,7 +187,9 @@ def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> froze
             continue
         older = holdings.table.version(row.record)
         is_received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
-        if is_received and not row.is_predecessor and (last.life.versions > 1 or last.life.undoable):
+        may_be_trashed = last.life.history_from and not KINDS[last.kind].live
+        may_stay = last.life.versions > 1 or last.life.undoable or may_be_trashed
+        if is_received and not row.is_predecessor and may_stay:
             history.append(row.record)  # The core drops those that it has no reason to keep.
             continue
         successor = holdings.table.version(last)

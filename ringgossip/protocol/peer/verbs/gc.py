@@ -19,7 +19,7 @@ _REASON: Final = "`gc` removed it"
 
 
 def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
-    """Return a row for each copy of an artifact that has ended."""
+    """Return a row for each copy of an artifact that has ended and, with `force`, for the trash."""
     # Remove old versions first. Otherwise an outdated version could be left as the only local one.
     held = sorted(m.inventory.versions(), key=lambda record: record.sequence)
     ended = [record for record in held if m.endings.ended(record) and record not in request.users_files]
@@ -33,6 +33,11 @@ def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
         ]
         staying = yield from _remove(m, [row.record for row in batch], request)
         rows += [row._replace(obstacle=staying.get(row.record, "")) for row in batch]
+    if request.force:
+        trash = [record for record in m.trash.records() if not m.inventory.holds(record)]
+        rows += [GcRow(record, False, "history") for record in trash]
+        for records in () if request.dry_run else _batches(trash):
+            yield Pause(m.trash.delete(filter(m.trash.__contains__, records), _REASON), m.tasks.now)
     return rows
 
 

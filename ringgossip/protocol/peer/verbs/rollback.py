@@ -2,7 +2,7 @@
 
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
-from ringgossip.content.saves import SavedFile, pack_save, partners_of
+from ringgossip.content.saves import SavedFile, members_of, pack_save
 from ringgossip.content.shards import save_of, shard_names, shards_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_listed_sidecars, is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
@@ -23,7 +23,7 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
     """Publish the rollback. `arrival` then waits for its content."""
     slot, sequence, deadline = slot_of(request), request.to, m.tasks.now + request.timeout
     kind, name = slot.kind, slot.name
-    if KINDS[kind].live:
+    if KINDS[kind].has_games or (KINDS[kind].live and m.choice.listed(slot)):
         raise UsageError(
             f"{kind} cannot be rolled back, because the next snapshot of the live database would undo "
             f"it: get the file with `ringgossip wait {kind} {name} --version {sequence}`"
@@ -45,7 +45,11 @@ def _ended_files_in(m: Machines, slot: Slot) -> list[Slot]:
         return []
     folder = slot.name.removesuffix("/") + "/"
     records = m.catalog.with_archived(slot.kind, slot.origin or None)
-    ended = (record for record in records if record.name.startswith(folder) and record.is_undoable_end)
+    ended = (
+        record
+        for record in records
+        if record.name.startswith(folder) and m.catalog.has_ended_with_history(record)
+    )
     return list(dict.fromkeys(slot._replace(name=record.name) for record in ended if not is_bundle(record)))
 
 
@@ -134,8 +138,7 @@ def _changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Re
         return []
     found = {}
     for name in shard_names(index.name, save.shards):
-        available = yield from versions.find(m, Slot(index.kind, "", name), deadline)
-        found[name] = [record for record, _ in available]
+        found[name] = yield from versions.find_near(m, Slot(index.kind, "", name), index, deadline)
     shards = shards_of(index, found.__getitem__)
     if not shards:
         raise OperationFailed(
@@ -147,21 +150,21 @@ def _changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Re
 
 def _changed_partners(m: Machines, target: Record, deadline: float) -> Task[list[Record]]:
     """Return the other versions of a save, except those that count already."""
-    save = {target.name: target}
-    missing = dict(partners_of(target))
-    while missing:
-        name, root = missing.popitem()
-        available = yield from versions.find(m, Slot(target.kind, target.origin, name), deadline)
-        fitting = [record for record, _ in available if record.root.startswith(root)]
-        if not fitting:
-            raise OperationFailed(
-                f"cannot roll back to the save of {target.key.text}@{target.sequence}: no living member "
-                f"holds its {name}; see `ringgossip versions`, or roll back single files without --save"
-            )
-        # The same bytes may have been in several saves.
-        save[name] = min(fitting, key=lambda record: abs(record.life.published_at - target.life.published_at))
-        missing |= {other: root for other, root in partners_of(save[name]).items() if other not in save}
-    return [record for record in save.values() if record != target and not _counts(m, record)]
+    known: dict[str, list[Record]] = {}
+    while True:  # Each file names only a few others, so the members are queried as they turn up.
+        save = members_of(target, lambda name: known.get(name, ()))
+        unknown = [name for name in save.missing if name not in known]
+        if not unknown:
+            break
+        for name in unknown:
+            slot = Slot(target.kind, target.origin, name)
+            known[name] = yield from versions.find_near(m, slot, target, deadline)
+    if save.missing:
+        raise OperationFailed(
+            f"cannot roll back to the save of {target.key.text}@{target.sequence}: no living member holds "
+            f"its {min(save.missing)}; see `ringgossip versions`, or roll back single files without --save"
+        )
+    return [record for record in save.files.values() if record != target and not _counts(m, record)]
 
 
 def _require_shards_rolled_back(m: Machines, index: Record) -> None:
@@ -186,7 +189,7 @@ def _counts(m: Machines, record: Record) -> bool:
 
 
 def _is_available(m: Machines, record: Record) -> bool:
-    return any(version == record for version, _ in m.history.available(record.key))
+    return any(version == record for version, _ in m.history.available(record.key, across_ends=True))
 
 
 def _publish(
@@ -231,8 +234,8 @@ def _roll_back_sidecars(m: Machines, ticket: int, target: Record, deadline: floa
     current = m.catalog.latest(slot.kind, slot.name)
     if current is None and not any(map(m.catalog.hides_older, m.catalog.named(slot.kind, slot.name))):
         return ()
-    found = yield from versions.find(m, slot, deadline)
-    bundle = next((record for record, _ in found if belongs_to(record, target)), None)
+    found = yield from versions.find_near(m, slot, target, deadline)
+    bundle = next((record for record in found if belongs_to(record, target)), None)
     if bundle is None:
         return (f"version {target.sequence} has no sidecars, or no living member holds them",)
     try:
@@ -253,9 +256,9 @@ def _roll_back_checksum(m: Machines, ticket: int, slot: Slot, bundle: Record, de
     current = m.catalog.latest(slot.kind, slot.name)
     if current is None:
         return
-    found = yield from versions.find(m, slot, deadline)
+    found = yield from versions.find_near(m, slot, bundle, deadline)
     # A bundle has the time of its newest sidecar.
-    earlier = (record for record, _ in found if record.life.modified_ns <= bundle.life.modified_ns)
+    earlier = (record for record in found if record.life.modified_ns <= bundle.life.modified_ns)
     checksum = max(earlier, key=lambda record: record.life.modified_ns, default=None)
     if checksum is not None and not _counts(m, checksum):
         yield from _fetch_if_only_in_bucket(m, checksum, deadline)

@@ -13,6 +13,7 @@ from ringgossip.protocol.requests.tasks import Task
 TASKS: Final[dict[type, Callable[[Machines, int, Any], Task[Any]]]] = {
     answers.WaitRequest: lambda m, ticket, x: (versions.wait if x.version else wait.wait)(m, ticket, x),
     answers.VersionsRequest: lambda m, _, x: versions.find(m, wait.slot_of(x), NEVER),
+    answers.HistoryRequest: lambda m, _, x: versions.list_history(m, x),
     answers.RollbackRequest: rollback.roll_back,
     answers.ArrivalRequest: lambda m, _, x: rollback.arrival(m, x),
     answers.GcRequest: lambda m, _, x: gc.collect(m, x),

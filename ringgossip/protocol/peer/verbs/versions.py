@@ -2,28 +2,33 @@
 
 from typing import Final
 
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import TimedOut, UsageError
 from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.core import Out
+from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs.wait import ask, first_exchange, is_intact, slot_of
 from ringgossip.protocol.policy.eligibility import CODES
-from ringgossip.protocol.requests.answers import Arrived, WaitRequest
+from ringgossip.protocol.replicas.recall import Survey
+from ringgossip.protocol.requests.answers import Arrived, HistoryRequest, KeptVersion, WaitRequest
 from ringgossip.protocol.requests.tasks import Pause, Task
+from ringgossip.wire.messages import HistoryWanted
 
 _QUERY_TIMEOUT: Final = 5.0  # seconds that a listing waits for records from other peers
 RENEW: Final = 1.0  # seconds between the renewals of a fetch, which lapses without them
+_MAX_ORIGIN: Final = 64
 _MAX_NAMED: Final = 10  # Most version numbers that an error message lists.
 
 
 def find(
-    m: Machines, slot: Slot, deadline: float, sequence: int | None = None
+    m: Machines, slot: Slot, deadline: float, sequence: int | None = None, *, across_ends: bool = False
 ) -> Task[list[tuple[Record, list[PeerId]]]]:
     """Query peers for the records that we lack, and return the available versions with their holders.
 
-    With `sequence`, wait only for the records with that version number.
+    With `sequence`, wait only for the records with that version number. With `across_ends`, include those
+    from before a mirror ended the name, which only a user may bring back.
     """
     yield from first_exchange(m, slot, deadline)
     deadline = min(deadline, m.tasks.now + _QUERY_TIMEOUT)
@@ -32,12 +37,76 @@ def find(
         yield Pause(out, m.tasks.now)
     while any(m.history.is_pending(key, sequence) for key in keys) and m.tasks.now < deadline:
         yield Pause([], deadline)
-    return m.choice.available(slot)
+    return m.choice.available(slot, across_ends=across_ends)
+
+
+def find_near(m: Machines, slot: Slot, target: Record, deadline: float) -> Task[list[Record]]:
+    """Return a name's available versions, after recalling those from the time of `target` from the trash."""
+    query = _query(slot, near=max(1, target.life.published_at))
+    yield from _recall(m, slot, query, deadline)
+    found = yield from find(m, slot, deadline, across_ends=True)
+    return [record for record, _ in found]
+
+
+def _query(slot: Slot, sequence: int = 0, *, near: int = 0) -> HistoryWanted:
+    origin = slot.origin[:_MAX_ORIGIN]  # No node has such a name, and members would reject the message.
+    return HistoryWanted(0, slot.kind, origin, slot.name.encode(), sequence, near)
+
+
+def _recall(m: Machines, slot: Slot, query: HistoryWanted, deadline: float) -> Task[None]:
+    if any(m.catalog.history_terms(newest).life.history_from for newest in m.choice.records(slot)):
+        yield from _survey(m, query, deadline)
+
+
+def _survey(m: Machines, query: HistoryWanted, deadline: float) -> Task[Survey]:
+    deadline = min(deadline, m.tasks.now + _QUERY_TIMEOUT)
+    survey, out = m.recall.begin(query, m.tasks.now)
+    try:
+        yield Pause(out, m.tasks.now)
+        while not m.recall.is_answered(survey) and m.tasks.now < deadline:
+            yield Pause([], deadline)
+    finally:
+        m.recall.end(survey)
+    return survey
+
+
+def list_history(m: Machines, request: HistoryRequest) -> Task[list[KeptVersion]]:
+    """Return all versions of a name, the current one first; without a name, all that can be brought back."""
+    slot = Slot(request.kind, request.origin or "", request.name)
+    yield from first_exchange(m, slot, NEVER)
+    announced = (yield from find(m, slot, NEVER, across_ends=True)) if slot.name else []
+    found = {
+        (record.key, record.sequence): KeptVersion(
+            record.key, record.sequence, record.size, record.life.published_at, 0, holders
+        )
+        for record, holders in announced
+    }
+    survey = yield from _survey(m, _query(slot), NEVER)
+    rows = sorted(survey.rows.values(), key=lambda pair: (-pair[0].ended_at, pair[0].name, -pair[0].sequence))
+    for row, peers in rows:
+        key = ArtifactKey(slot.kind, row.origin, row.name)
+        is_sidecar = not slot.name and row.name.endswith(BUNDLE_SUFFIX)
+        if row.sequence in m.history.sequences(key) and not is_sidecar:
+            known = found.get((key, row.sequence))
+            holders = list(dict.fromkeys([*(known.holders if known else ()), *peers]))
+            found[key, row.sequence] = KeptVersion(
+                key, row.sequence, row.size, row.published_at, row.ended_at, holders
+            )
+    versions = list(found.values())
+    if slot.name and len(versions) > len(announced):  # Those from the trash belong between the others.
+        current = [version for version in versions if not version.ended_at]
+        ended = (version for version in versions if version.ended_at)
+        return current + sorted(ended, key=lambda version: (-version.published_at, -version.sequence))
+    return versions
 
 
 def resolve(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Record | None]:
     """Return the version with this number; raise `UsageError` if several authors have one."""
-    found = yield from find(m, slot, deadline, sequence)
+    found = yield from find(m, slot, deadline, sequence, across_ends=True)
+    known = {record.key for record, _ in found if record.sequence == sequence}
+    if any(newest.sequence >= sequence and newest.key not in known for newest in m.choice.records(slot)):
+        yield from _recall(m, slot, _query(slot, sequence), deadline)
+        found = yield from find(m, slot, deadline, sequence, across_ends=True)
     # Also consider each author's newest listed version, even if we know of no node that holds it yet.
     newest = [record for record in m.choice.records(slot) if not m.catalog.unlisted(record)]
     matches = {
@@ -64,7 +133,7 @@ def why_unavailable(m: Machines, slot: Slot, sequence: int) -> str:
         return f"it is not published yet (available: {listing or 'none'})"
     return (
         f"no living member is known to hold it (available: {listing or 'none'}); "
-        "holders keep older versions if they are published with --keep-versions"
+        "`ringgossip versions` lists the history, and --keep-versions keeps more"
     )
 
 
@@ -73,8 +142,10 @@ def fetch(m: Machines, record: Record) -> tuple[str, Out]:
     newest = m.catalog.get(record.key)
     assert newest is not None
     code, out = m.fetching.refusal(m.me, record if newest.withdrawn else newest), Out()
-    is_refused = code not in ("", "storage_group")
-    if record == newest:
+    # If another trainer ended it, it is still the newest.
+    has_ended = m.catalog.has_ended_with_history(newest)
+    is_refused = code not in ("", "storage_group") and not (has_ended and code == "expired")
+    if record == newest and not has_ended:
         out = ask(m, record)
     elif not is_refused or record in m.versions.held(record.key):
         out = m.fetching.claim(record) + m.history.fetch(record, m.tasks.now)

@@ -157,7 +157,7 @@ def _is_refused(m: Machines, record: Record | None) -> bool:
 def _why_not(m: Machines, slot: Slot, wanted: Record | None, above: int) -> str:
     if wanted is None:
         ended = [record for record in m.choice.records(slot) if slot.origin or m.catalog.hides_older(record)]
-        if ended and ended[0].is_undoable_end:
+        if ended and m.catalog.has_ended_with_history(ended[0]):
             return "it is expired; `ringgossip versions` shows whether a copy is left for `rollback`"
         return f"it is {m.catalog.unlisted(ended[0])}" if ended else "no node has published it"
     if wanted.sequence <= above:

@@ -1,0 +1,77 @@
+"""Which saves leave the history when a limit is reached. The order knows no names.
+
+The save with the greatest *cost* goes first: bytes * time in the history / time for which it was current.
+So a model that stood for a month outlasts a thousand checkpoints that stood for minutes.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from ringgossip.content.record import Record
+
+_MIN_BYTES: Final = 4096  # An empty file takes room too, and one of the 10,000 places.
+_MIN_CURRENT: Final = 1000  # milliseconds; signed times may be equal, or even out of order
+
+
+@dataclass(slots=True, eq=False)
+class EndedSave:
+    """Files of one author and kind that were saved together and ended together."""
+
+    ended_at: int  # Unix milliseconds, as signed by the author
+    files: dict[Record, None] = field(default_factory=dict)
+    size: int = 0
+    saved_at: int = 0
+    expires_at: float = inf  # Unix seconds, if a lifetime would have ended one of the files by then
+
+    @property
+    def sample(self) -> Record:
+        """Any of the files."""
+        return next(iter(self.files))
+
+    def add(self, record: Record) -> None:
+        """Add a file."""
+        self.files[record] = None
+        self.size += record.size
+        self.saved_at = max(self.saved_at, record.life.published_at)
+        self.expires_at = min(self.expires_at, record.expires_at or inf)
+
+    def remove(self, record: Record) -> None:
+        """Remove a file."""
+        del self.files[record]
+        self.size -= record.size
+
+    def cost(self, wall: float) -> float:
+        """Return the sort key at this time in Unix seconds."""
+        size = max(self.size, _MIN_BYTES * len(self.files))
+        return size * max(1.0, 1000 * wall - self.ended_at) / max(_MIN_CURRENT, self.ended_at - self.saved_at)
+
+
+@dataclass(slots=True)
+class Limit:
+    """The room that the history has under one rule. `weigh` returns how much of it a save takes."""
+
+    reason: str
+    room: float
+    weigh: Callable[[EndedSave], int]
+
+
+def beyond(limits: Iterable[Limit], saves: Iterable[EndedSave], wall: float) -> dict[EndedSave, str]:
+    """Return the saves that have to go, each with the reason."""
+    staying = list(saves)
+    going: dict[EndedSave, str] = {}
+    for limit in limits:
+        weights = {save: weight for save in staying if (weight := limit.weigh(save))}
+        excess = sum(weights.values()) - limit.room
+        if excess <= 0:
+            continue
+        # A save that cannot fit even alone goes first, so that it displaces no other.
+        costs = {save: inf if weight > limit.room else save.cost(wall) for save, weight in weights.items()}
+        for save in sorted(costs, key=costs.__getitem__, reverse=True):
+            going[save] = limit.reason
+            excess -= weights[save]
+            if excess <= 0:
+                break
+        staying = [save for save in staying if save not in going]
+    return going
