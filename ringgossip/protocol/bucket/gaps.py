@@ -8,8 +8,6 @@ from ringgossip.content.descent import descent
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.held_saves import HeldSaves
-from ringgossip.protocol.bucket.held_step import HeldStep
-from ringgossip.protocol.bucket.joint_steps import JointSteps
 from ringgossip.protocol.bucket.successors import Presence, Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.claims import Claim
@@ -19,9 +17,7 @@ from ringgossip.protocol.replicas.earlier import is_replicated
 class Gaps:
     """Compares the bucket's contents with the catalog and with our copies."""
 
-    def __init__(
-        self, context: Context, *, successors: Successors, saves: HeldSaves, step: HeldStep, joint: JointSteps
-    ) -> None:
+    def __init__(self, context: Context, *, successors: Successors, saves: HeldSaves) -> None:
         self._me = context.me
         self._catalog = context.catalog
         self._rules = context.rules
@@ -30,8 +26,6 @@ class Gaps:
         self._contents = context.placement.bucket
         self._successors = successors
         self._saves = saves
-        self._step = step
-        self._joint = joint
         self._inventory = context.inventory
 
     def lacking(self, newest: Record) -> Record | None:
@@ -73,7 +67,7 @@ class Gaps:
 
     def _held_before(self, end: Record) -> Record | None:
         """Return the version that is still to be uploaded although this record has unlisted it, if any."""
-        record = self._joint.version(end.key.hash) or self._step.version(end.key.hash)
+        record = self._saves.version(end.key.hash)
         if record is None or end.sequence != record.sequence + 1:
             return None
         if not (end.withdrawn and self._catalog.is_counted_out(end)) or end.life.renamed:
@@ -82,7 +76,7 @@ class Gaps:
         return record if is_missing and self._inventory.holds(record) else None
 
     def _latest_usable(self, lacking: Record) -> Record | None:
-        held_version = self._joint.version(lacking.key.hash) or self._saves.version(lacking.key.hash)
+        held_version = self._saves.version(lacking.key.hash)
         if held_version is not None and not held_version.withdrawn:
             return held_version
         visible = self._versions.visible(lacking.key)

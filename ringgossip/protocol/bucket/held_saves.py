@@ -1,108 +1,153 @@
-"""Upload all files of one save before any of a later one.
+"""The queue of the saves that are going up to the bucket.
 
-A trainer may overwrite its shards, or its weights and optimizer state, faster than they go up. If each file
-sent its newest version, the bucket would never have one whole save. So the writer *holds* a save: it keeps
-those versions until they are stored, and then skips to the newest save.
+A bucket may be slower than the trainer. If each file sent its newest version, the bucket would never have one
+whole save. So the writer *holds* a save, under these rules:
 
-A hold ends early when it cannot be completed now, so that one bad file never stops the others.
+- It keeps those versions until they are stored, even if they are overwritten or rotated away meanwhile.
+- No later version of any of its files goes up before the hold ends. Then the writer skips to the newest save.
+- Its files may be divided into *turns*, of which each waits for the one before.
+- A file that cannot be uploaded now leaves the hold, so that it never stops the others.
+
+`next_save.py` chooses what to hold of one machine, and `joint_steps.py` of a job on several.
 """
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Collection, Hashable, Iterable
+from dataclasses import dataclass, field
 
-from ringgossip.content.pointers import is_saved_pointer
 from ringgossip.content.record import Record
-from ringgossip.content.saves import partners_of
-from ringgossip.content.shards import index_of, shards_of
 from ringgossip.protocol.context import Context
 
-_Save = dict[bytes, Record]  # by key hash
+
+@dataclass(slots=True)
+class _Hold:
+    name: Hashable
+    versions: dict[bytes, Record] = field(default_factory=dict)  # by key hash, with those that are stored
+    turns: deque[dict[bytes, None]] = field(default_factory=deque)  # the files that are not stored yet
 
 
 class HeldSaves:
-    """The saves that are being uploaded. It has no timers and no effects."""
+    """Holds, by a name that their chooser gives. A file is in at most one.
 
-    def __init__(self, context: Context, *, is_due: Callable[[Record, float], bool]) -> None:
-        """`is_due(record, now)` returns whether this node is to upload an artifact, and may try now."""
+    It has no timers and no effects: the caller decides again about the files in `woken`.
+    """
+
+    def __init__(self, context: Context) -> None:
         self._catalog = context.catalog
         self._inventory = context.inventory
         self._versions = context.versions
         self._contents = context.placement.bucket
-        self._is_due = is_due
-        self._saves: dict[bytes, _Save] = {}  # by the key hash of each file
+        self._holds: dict[Hashable, _Hold] = {}
+        self._hold_of: dict[bytes, _Hold] = {}  # by key hash
+        self._waiting: dict[bytes, Hashable] = {}  # key hash -> the hold for which it waits
+        self.woken: dict[bytes, None] = {}  # key hashes
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def names(self) -> Collection[Hashable]:
+        """Return the names of all holds."""
+        return self._holds.keys()
+
+    def name_of(self, key_hash: bytes) -> Hashable:
+        """Return the name of a file's hold, or None."""
+        return self._hold_of[key_hash].name if key_hash in self._hold_of else None
 
     def version(self, key_hash: bytes) -> Record | None:
-        """Return a file's version in the held save, if any. No later one may go up yet."""
-        return self._saves.get(key_hash, {}).get(key_hash)
+        """Return a file's record in a hold, if any. No later one may go up yet."""
+        return self._hold_of[key_hash].versions[key_hash] if key_hash in self._hold_of else None
 
-    def update(self, key_hash: bytes, now: float) -> None:
-        """End the hold on a file if it is over, and begin the next."""
-        save = self._saves.get(key_hash)
-        if save is None:
-            self._hold(key_hash, now)
-        elif not self._is_under_way(save, now):
-            self.release(key_hash)
-            for file in save:
-                self._hold(file, now)
+    def turn(self, name: Hashable) -> Collection[bytes]:
+        """Return the key hashes of those files of a hold that may go up now."""
+        return self._holds[name].turns[0].keys() if name in self._holds else ()
 
-    def release(self, key_hash: bytes) -> None:
-        """End the hold on a file's save."""
-        for file, record in self._saves.get(key_hash, {}).items():
-            del self._saves[file]
-            self._versions.release(record)
+    def turns_left(self, name: Hashable) -> int:
+        """Return how many turns a hold has left; 0 if there is no such hold."""
+        return len(self._holds[name].turns) if name in self._holds else 0
 
     def is_unsent(self, key_hash: bytes) -> bool:
         """Return whether a hold waits for this file."""
-        record = self.version(key_hash)
-        return record is not None and self._is_missing(record)
+        hold = self._hold_of.get(key_hash)
+        return hold is not None and any(key_hash in turn for turn in hold.turns)
 
-    def _hold(self, key_hash: bytes, now: float) -> None:
-        if key_hash in self._saves:
-            return
-        save = {record.key.hash: record for record in self._visible_save(key_hash)}
-        if all(record.sequence == 1 or is_saved_pointer(record) for record in save.values()):
-            # These names may never be reused. Holding each step would defeat a mirror's rotation. And each
-            # version of `latest` must go up, because any step may be the one that the bucket gets whole.
-            return
-        if any(map(self._catalog.steps.of, save.values())):
-            return  # `joint_steps.py` holds it together with the files of the other machines.
-        if any(self.version(file) not in (None, record) for file, record in save.items()):
-            return
-        if not self._is_under_way(save, now):
-            return
-        for file, record in list(save.items()):
-            if file in self._saves:
-                save |= self._saves[file]  # A record has room only for its largest partners.
-            else:
-                self._versions.retain(record)
-        self._saves |= dict.fromkeys(save, save)
+    def is_waiting(self, key_hash: bytes) -> bool:
+        """Return whether a file waits for its turn, or for the end of a hold."""
+        return key_hash in self._waiting
 
-    def _visible_save(self, key_hash: bytes) -> list[Record]:
-        """Return our newest versions of the files that were saved with this one, if they make one save."""
-        newest = self._catalog.in_memory(key_hash)
-        record = None if newest is None else self._versions.visible(newest.key)
-        if record is None:
-            return []
-
-        def visible(name: str) -> list[Record]:
-            return list(filter(None, [self._versions.visible(record.key._replace(name=name))]))
-
-        if (index_name := index_of(record.name)) is not None:
-            index = visible(index_name)
-            shards = shards_of(index[0], visible) if index else []
-            return [*shards, *index] if shards else []
-        roots = partners_of(record)
-        partners = [file for name in roots for file in visible(name) if file.root.startswith(roots[name])]
-        return [record, *partners] if roots and len(partners) == len(roots) else []
-
-    def _is_under_way(self, save: _Save, now: float) -> bool:
-        missing = list(filter(self._is_missing, save.values()))
-        return bool(missing) and all(self._can_upload(record, now) for record in missing)
-
-    def _is_missing(self, record: Record) -> bool:
+    def is_missing(self, record: Record) -> bool:
+        """Return whether the bucket has neither this record nor a later one."""
         return self._contents.sequence(record.key) < record.sequence
 
-    def _can_upload(self, record: Record, now: float) -> bool:
-        newest = self._catalog.get(record.key)
-        if newest is None or self._catalog.unlisted(newest) or record.sequence <= newest.life.since:
-            return False
-        return self._inventory.holds(record) and self._is_due(record, now)
+    # --- changes ----------------------------------------------------------------------------------
+
+    def hold(self, name: Hashable, *turns: Iterable[Record]) -> None:
+        """Begin a hold, or add to its turns. This takes the files out of other holds."""
+        hold = self._holds.setdefault(name, _Hold(name))
+        hold.turns.extend({} for _ in range(len(turns) - len(hold.turns)))
+        for turn, records in zip(hold.turns, turns):
+            for record in records:
+                if (key_hash := record.key.hash) in hold.versions:
+                    continue
+                self.leave(key_hash)
+                hold.versions[key_hash] = record
+                self._hold_of[key_hash] = hold
+                if self.is_missing(record):
+                    turn[key_hash] = None
+                    self._versions.retain(record)
+        self._advance(hold)
+
+    def wait(self, key_hash: bytes, name: Hashable) -> None:
+        """Let a file wait until its turn in a hold comes, or until that hold ends."""
+        if self.name_of(key_hash) != name:
+            self.leave(key_hash)
+        self._waiting[key_hash] = name
+
+    def update(self, key_hash: bytes) -> None:
+        """Prepare a new decision about a file, which may have been stored or lost since the last."""
+        self._waiting.pop(key_hash, None)
+        record = self.version(key_hash)
+        if record is None or not self.is_unsent(key_hash):
+            return
+        if not self.is_missing(record):
+            self._end_turn(self._hold_of[key_hash], record)
+            return
+        has_begun_anew = record.sequence <= (self._catalog.get(record.key) or record).life.since
+        if has_begun_anew or not (record.withdrawn or self._inventory.holds(record)):
+            self.leave(key_hash)
+
+    def leave(self, key_hash: bytes) -> None:
+        """Take a file out of its hold, if it is in one."""
+        if (hold := self._hold_of.pop(key_hash, None)) is not None:
+            self._end_turn(hold, hold.versions.pop(key_hash))
+
+    def forget(self, key_hash: bytes) -> None:
+        """Handle a file of which we have nothing to upload. If it is stored, it stays a part of its save."""
+        self.update(key_hash)
+        if self.is_unsent(key_hash):
+            self.leave(key_hash)
+
+    def release(self, name: Hashable) -> None:
+        """End a hold early."""
+        for key_hash in list(self._holds[name].versions) if name in self._holds else ():
+            self.leave(key_hash)
+
+    def _end_turn(self, hold: _Hold, record: Record) -> None:
+        for turn in hold.turns:
+            if record.key.hash in turn:
+                del turn[record.key.hash]
+                self._versions.release(record)
+        self._advance(hold)
+
+    def _advance(self, hold: _Hold) -> None:
+        """Begin the next turn if the current one is over, and end the hold after its last."""
+        if hold.turns[0]:
+            return
+        while hold.turns and not hold.turns[0]:
+            hold.turns.popleft()
+        if hold.turns:
+            self.woken |= hold.turns[0]
+            return
+        del self._holds[hold.name]
+        for key_hash in hold.versions:
+            del self._hold_of[key_hash]
+        self.woken |= dict.fromkeys(hold.versions)
+        self.woken |= {key_hash: None for key_hash, name in self._waiting.items() if name == hold.name}

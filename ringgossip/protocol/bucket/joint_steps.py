@@ -2,17 +2,15 @@
 
 No record names the files of the other machines (`content/steps.py`). If a slow bucket got only rank 0 of two
 steps, a cluster that starts from it would take that for a smaller job, and resume from half a step. So the
-records of one job take *turns*:
+records of one job take these turns (see `held_saves.py`):
 
 1. the ends of its earlier steps, also of one that an outage or a restart has left in part;
 2. the files of one step, whose copies are kept even if their names expire meanwhile;
 3. the files that were saved with that step, such as `latest`.
 
-A step begins once this node has all of it, and the newest goes first. A file that cannot be uploaded now
-leaves its turn, so that it never stops the others.
+A step begins once this node has all of it, and the newest goes first.
 """
 
-from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -21,20 +19,20 @@ from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.content.steps import KIND, SAME_STEP, Step
+from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.context import Context
 
 LONGEST_WAIT: Final = SAME_STEP / 1000  # seconds until a step goes up without the files that it lacks
 
-_Turn = dict[bytes, Record]  # by key hash
-
 
 class JointSteps:
-    """The turns of each job. It has no timers and no effects: the caller decides again about `woken`."""
+    """Begins the holds of each job, which are named by the pattern of its folders. It has no timers."""
 
     def __init__(
         self,
         context: Context,
+        held: HeldSaves,
         *,
         successors: Successors,
         is_due: Callable[[Record], bool],
@@ -51,68 +49,26 @@ class JointSteps:
         self._successors = successors
         self._is_due = is_due
         self._is_urgent = is_urgent
-        self._turns: dict[str, deque[_Turn]] = {}  # by job, which is the pattern of its folders
-        self._held: dict[bytes, tuple[str, Record]] = {}  # the records in those turns, each with its job
-        self._waiting: dict[bytes, str] = {}  # key hash -> the job for whose turn it waits
-        self.woken: dict[bytes, None] = {}  # key hashes
+        self._held = held
 
-    def is_busy(self) -> bool:
-        """Return whether any job has a turn."""
-        return bool(self._turns)
-
-    def is_waiting(self, key_hash: bytes) -> bool:
-        """Return whether an artifact waits for its turn."""
-        return key_hash in self._waiting
-
-    def version(self, key_hash: bytes) -> Record | None:
-        """Return an artifact's record in a turn, if any. No later one may go up yet."""
-        return self._held[key_hash][1] if key_hash in self._held else None
-
-    def must_wait(self, lacking: Record, now: float) -> bool:
-        """Return whether a record must wait for its turn. This may begin one."""
-        key_hash = lacking.key.hash
-        if key_hash in self._held:
-            job = self._held[key_hash][0]
-        elif not self._is_missing(lacking) or (step := self._step_of(lacking)) is None:
-            return False
+    def line_up(self, lacking: Record, now: float) -> None:
+        """Let a record wait unless it is its turn, or it belongs to no such job. This may begin a hold."""
+        held, key_hash = self._held, lacking.key.hash
+        if self._has_turn(key_hash):
+            job = held.name_of(key_hash)
+        elif not held.is_missing(lacking) or (step := self._step_of(lacking)) is None:
+            return
         elif lacking.withdrawn:
             job = pattern_of(step.folder)
-            if len(self._turns.get(job, ())) != 1:
-                return False  # Its successor decides. Only `latest` must go between the two.
-        elif (job := pattern_of(step.folder)) not in self._turns:
+            if held.turns_left(job) != 1:
+                return  # Its successor decides. Only `latest` must go between the two.
+        elif (job := pattern_of(step.folder)) not in held.names():
             self._begin(job, list(self._steps.like(step.folder).values()), now)
-        if job in self._turns and key_hash in self._turns[job][0]:
-            return False
-        self._waiting[key_hash] = job
-        return True
+        if key_hash not in held.turn(job):
+            held.wait(key_hash, job)
 
-    def update(self, key_hash: bytes) -> None:
-        """Prepare a new decision about an artifact, whose turn ends if it is stored, or no longer here."""
-        self._waiting.pop(key_hash, None)
-        if (record := self.version(key_hash)) is None:
-            return
-        if not (self._is_missing(record) and (record.withdrawn or self._inventory.holds(record))):
-            self.release(key_hash)
-
-    def release(self, key_hash: bytes) -> None:
-        """Take an artifact out of its turn, and begin the next turn if it was the last."""
-        self._waiting.pop(key_hash, None)
-        if key_hash not in self._held:
-            return
-        job, record = self._held.pop(key_hash)
-        self._versions.release(record)
-        turns = self._turns[job]
-        for turn in turns:
-            turn.pop(key_hash, None)
-        if turns[0]:
-            return
-        while turns and not turns[0]:
-            turns.popleft()
-        if turns:
-            self.woken |= dict.fromkeys(turns[0])
-        else:
-            del self._turns[job]
-            self.woken |= {other: None for other, its_job in self._waiting.items() if its_job == job}
+    def _has_turn(self, key_hash: bytes) -> bool:
+        return self._held.is_unsent(key_hash) and isinstance(self._held.name_of(key_hash), str)
 
     def _step_of(self, record: Record) -> Step | None:
         """Return the step with whose turns a record goes, if this node is to upload it."""
@@ -141,12 +97,8 @@ class JointSteps:
         else:
             step = max(ready, key=lambda step: self._priority(step, now))
             groups = [self._sendable(step), list(self._saved_with(step))]
-        self._turns[job] = deque({record.key.hash: record for record in group} for group in groups)
-        for turn in self._turns[job]:
-            for key_hash, record in turn.items():
-                self._held[key_hash] = job, record
-                self._versions.retain(record)
-        self.woken |= dict.fromkeys(self._turns[job][0])
+        self._held.hold(job, *groups)
+        self._held.woken |= dict.fromkeys(self._held.turn(job))
 
     def _is_ready(self, step: Step, now: float) -> bool:
         files = self._sendable(step)
@@ -200,7 +152,4 @@ class JointSteps:
 
     def _is_unsent(self, record: Record) -> bool:
         """Return whether a record is free to join a turn."""
-        return self._is_due(record) and self._is_missing(record) and record.key.hash not in self._held
-
-    def _is_missing(self, record: Record) -> bool:
-        return self._contents.sequence(record.key) < record.sequence
+        return self._is_due(record) and self._held.is_missing(record) and not self._has_turn(record.key.hash)

@@ -28,9 +28,9 @@ from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.bucket.held_saves import HeldSaves
-from ringgossip.protocol.bucket.held_step import HeldStep
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Prune, Rebase, Unproven, Upload, Uploaded
 from ringgossip.protocol.bucket.joint_steps import LONGEST_WAIT, JointSteps
+from ringgossip.protocol.bucket.next_save import NextSave
 from ringgossip.protocol.bucket.prune_queue import PruneQueue
 from ringgossip.protocol.bucket.slots import LARGE, Length, UploadSlots
 from ringgossip.protocol.bucket.successors import Successors
@@ -119,14 +119,16 @@ class Uploads:
         self._successors = Successors(
             catalog=context.catalog, contents=contents, is_held=context.placement.holders
         )
-        self._saves = HeldSaves(context, is_due=self._is_due)
-        self._step = HeldStep(context)
+        self._saves = HeldSaves(context)
+        self._next_save = NextSave(context, self._saves, is_due=self._is_due, is_queued=self._is_queued)
         self._joint = JointSteps(
-            context, successors=self._successors, is_due=self._may_take_turn, is_urgent=self._cannot_wait
+            context,
+            self._saves,
+            successors=self._successors,
+            is_due=self._may_take_turn,
+            is_urgent=self._cannot_wait,
         )
-        self._gaps = Gaps(
-            context, successors=self._successors, saves=self._saves, step=self._step, joint=self._joint
-        )
+        self._gaps = Gaps(context, successors=self._successors, saves=self._saves)
         self.to_prune = PruneQueue(
             context,
             settings=settings,
@@ -178,7 +180,7 @@ class Uploads:
 
     def _worth_rechecking(self) -> list[bytes]:
         """Return the deferred artifacts to decide again after an upload. The others have their deadlines."""
-        if not (self._step.files() or self._joint.is_busy()):
+        if not self._next_save.is_any_step_held():
             return list(self._deferred)
         # An end waits for a whole step. Checking each after every file is cubic in the number of ranks.
         return [key_hash for key_hash, is_end in self._deferred.items() if not is_end]
@@ -201,7 +203,7 @@ class Uploads:
 
     def drain(self, now: float, origin: str | None = None) -> Out:
         """Hurry everything that we hold and the bucket lacks, or only the artifacts of `origin`."""
-        self._step.release()  # The remaining time belongs to the listed files.
+        self._next_save.release_step()  # The remaining time belongs to the listed files.
         out: Out = []
         for record in self._versions.all_visible() if self._holders.ours else ():
             is_covered = origin in (None, record.origin)
@@ -291,7 +293,7 @@ class Uploads:
         elif isinstance(job, Upload):
             self.to_prune.interrupted(record)
             if failed.cause is not Culprit.BUCKET and record == self._saves.version(key_hash):
-                self._saves.release(key_hash)
+                self._saves.leave(key_hash)
         if failed.cause is Culprit.OBJECT:
             return self._discovery.found_damaged(record, failed.reason, now)
         if failed.is_foreign:
@@ -330,13 +332,10 @@ class Uploads:
         return pending.is_urgent or self._placement.draining or now >= pending.since + LONGEST_WAIT
 
     def _forget(self, key: ArtifactKey) -> None:
-        self._joint.release(key.hash)
-        if self._saves.is_unsent(key.hash):
-            self._saves.release(key.hash)
+        self._saves.forget(key.hash)
         self._pending.pop(key.hash, None)
         self._deferred.pop(key.hash, None)
         self._unqueue(key)
-        self._step.unqueued(key.hash)
 
     def _queue(self, record: Record) -> None:
         """Queue a version. A model keeps its turn, or the file that is saved last might never get one."""
@@ -345,7 +344,7 @@ class Uploads:
         if not keeps_turn:
             self._unqueue(record.key)
             ready[record.key.hash] = None
-        self._step.queued(record)
+        self._next_save.queued(record)
 
     def _unqueue(self, key: ArtifactKey) -> None:
         for length in Length:
@@ -353,7 +352,7 @@ class Uploads:
 
     def _decide(self, key_hash: bytes, now: float) -> Out:
         """Decide about an artifact, and about those whose turn has come meanwhile."""
-        woken = self._joint.woken
+        woken = self._saves.woken
         out = self._decide_one(key_hash, now)
         while woken:
             out += self._decide_one(next(iter(woken)), now)
@@ -361,15 +360,14 @@ class Uploads:
 
     def _decide_one(self, key_hash: bytes, now: float) -> Out:
         """Queue an artifact for upload, pull it, ask its writer, or set a time to look again."""
-        self._joint.update(key_hash)
+        self._saves.update(key_hash)
         out = self._next_action(key_hash, now)
-        self._joint.woken.pop(key_hash, None)
+        self._saves.woken.pop(key_hash, None)
         if self._is_queued(key_hash):
             return out
-        self._step.unqueued(key_hash)
-        is_under_way = key_hash in self._running or self._joint.is_waiting(key_hash)
-        if self._joint.version(key_hash) is not None and not is_under_way:
-            self._joint.release(key_hash)
+        is_under_way = key_hash in self._running or self._saves.is_waiting(key_hash)
+        if self._saves.is_unsent(key_hash) and not is_under_way:
+            self._saves.leave(key_hash)
             if key_hash in self._pending:
                 self._pending[key_hash].has_missed_turn = True
         return out
@@ -378,7 +376,7 @@ class Uploads:
         return any(key_hash in ready for ready in self._ready.values())
 
     def _next_action(self, key_hash: bytes, now: float) -> Out:
-        self._saves.update(key_hash, now)
+        self._next_save.consider(key_hash, now)
         newest = self._catalog.with_key_hash(key_hash)
         pending = self._pending.get(key_hash)
         if newest is None or pending is None:
@@ -393,7 +391,8 @@ class Uploads:
         if key_hash in self._running:
             self._unqueue(newest.key)
             return []
-        if self._joint.must_wait(lacking, now):
+        self._joint.line_up(lacking, now)
+        if self._saves.is_waiting(key_hash):
             self._unqueue(newest.key)
             self._deferred.pop(key_hash, None)
             self._deadlines.set(("", key_hash), now + _RECHECK.delay(1))
@@ -412,7 +411,7 @@ class Uploads:
         return self._pull(lacking, now) if writers[0] == self._me and may_pull else []
 
     def _awaits_successors(self, end: Record) -> bool:
-        return self._joint.version(end.key.hash) != end and self._successors.are_missing(end)
+        return self._saves.version(end.key.hash) != end and self._successors.are_missing(end)
 
     def _awaits_another(self, lacking: Record, uploadable: Record | None, writers: list[PeerId]) -> bool:
         """Return whether an end waits for its successor, a pointer for its target, or a file for a save."""
@@ -500,16 +499,19 @@ class Uploads:
             for _ in range(min(len(ready), _BATCH)):
                 if not self._slots.is_free(kind, length, now):
                     break
-                key_hash = next((held for held in self._step.files() if held in ready), next(iter(ready)))
+                key_hash = next(
+                    (held for held in self._next_save.first() if held in ready), next(iter(ready))
+                )
                 del ready[key_hash]
-                self._saves.update(key_hash, now)
+                self._saves.update(key_hash)
+                self._next_save.consider(key_hash, now)
                 record = self._next_version(key_hash)
                 if record is None or key_hash in self._running:
                     out += self._decide(key_hash, now)
                 else:
                     self._slots.take(key_hash, kind, length, now)
                     out += self._upload(record, now)
-                    self._step.started(record)
+                    self._next_save.started(record)
         return out
 
     def _start_pruning(self, now: float) -> Out:
@@ -592,7 +594,7 @@ class Uploads:
         """Return whether we are uploading ends, or are about to. Those that wait or fail do not count."""
         for key_hash, pending in self._pending.items():
             newest = self._catalog.in_memory(key_hash)
-            is_held_up = key_hash in self._deferred or self._joint.is_waiting(key_hash)
+            is_held_up = key_hash in self._deferred or self._saves.is_waiting(key_hash)
             if newest is None or is_held_up or pending.not_before != -NEVER:
                 continue
             if self.awaits_end(newest) and self._holders.is_ours_to_write(newest):
@@ -630,7 +632,7 @@ class Uploads:
             return "it is still being uploaded"
         if self._access.problem or self._pending[key_hash].not_before != -NEVER:
             return "its upload has failed"
-        if self._joint.is_waiting(key_hash):
+        if self._saves.is_waiting(key_hash):
             return "it waits for the files of other machines, or for the upload of another step"
         if key_hash in self._deferred or self._is_queued(key_hash):
             return "it waits for other uploads"
