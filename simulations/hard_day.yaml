@@ -9,7 +9,6 @@ peers:
   - {count: 6, name: lambda, role: selfplay, up: 100 MB/s, down: 100 MB/s, share: [{kind: games}]}
   - {count: 3, name: runpod, role: selfplay, up: 100 MB/s, down: 100 MB/s, share: [{kind: games}]}
   - {count: 2, name: vultr, role: selfplay, up: 75 MB/s, down: 75 MB/s, share: [{kind: games}]}
-quick: 6
 seeds: [0, 1, 2]
 network: {carrier: fluid, latency: {regions: {near: 0.01, far: 0.06, jitter: 0.5}}}
 workload:

@@ -167,7 +167,8 @@ def _sentence(event: Event) -> str:
                 f"{_version(event)} was published twice with different content; all nodes keep the same one"
             )
         case events.ArtifactExpired() if event.undo_to:
-            kind, origin, name = event.artifact.split("/", 2)
+            kind, _, rest = event.artifact.partition("/")
+            origin, _, name = rest.partition("/")
             options = ["--to", str(event.undo_to), "--origin", origin]
             words = [*options, "--", kind, name] if name.startswith("-") else [kind, name, *options]
             return f"{_version(event)} expired; to undo that, run `ringgossip rollback {shlex.join(words)}`"

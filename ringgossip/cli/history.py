@@ -27,7 +27,7 @@ def versions_command(
     """List the versions of NAME that live nodes hold, from all origins, newest first.
 
     Without NAME, list the history: all that was overwritten or deleted, and that `rollback` or
-    `wait --version` can bring back. To keep more, use --keep-versions, or a `retention:` rule with `versions`.
+    `wait --version` can bring back. To keep more, use --keep-versions, or `versions` in `retention:`.
     """
     with local_client(data) as client:
         found = client.versions(kind, name, origin=origin)

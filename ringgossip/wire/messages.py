@@ -387,7 +387,8 @@ class HistoryWanted(Message):
     """Requests a `HistoryList` of one kind; an empty `origin` or `name` stands for any.
 
     With a name and `sequence`, or a time `near` in Unix milliseconds, the receiver lists nothing. It
-    announces those versions of its trash instead, and serves them for a while. This needs the ability `history`.
+    announces those versions of its trash instead, and serves them for a while.
+    This needs the ability `history`.
     """
 
     request: Request

@@ -221,7 +221,7 @@ def test_a_command_follows_from_the_declaration(
     for name in ("versions", "gc"):
         monkeypatch.setitem(COMMANDS, name, ("ringgossip.cli.verb", ""))
     monkeypatch.setenv("RINGGOSSIP_DATA", str(alice.data))
-    assert main(["versions", "models", "command-versions.bin", "--origin", "alice"]) == 0
+    assert main(["versions", "models", "--name", "command-versions.bin", "--origin", "alice"]) == 0
     assert capsys.readouterr().out.startswith("versions:\n  - origin: alice\n    sequence: 2\n")
     assert main(["gc", "--dry-run", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["dry_run"] is True

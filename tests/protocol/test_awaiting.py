@@ -24,7 +24,7 @@ def fleet(wait: float = WAIT, size: int = 200 * KB, **trainer) -> World:
     """Return a trainer and five players. One database is on its author, the trainer and two backups."""
     rules = RuleSettings(repair_after_seconds=wait)
     players = [PeerSpec(f"p{index}", rules=rules) for index in (AUTHOR, *OTHERS)]
-    world = world_of(PeerSpec("trainer", role="training", rules=rules, **trainer), *players, carrier="fluid")
+    world = world_of(PeerSpec("trainer", role="training", rules=rules, **trainer), *players, carrier="pieces")
     play(world, 20.0, size)
     assert len(backups(world)) == 2
     return world

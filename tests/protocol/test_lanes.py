@@ -15,7 +15,7 @@ MB = 1000 * KB
 
 def slow_link(rate: float = MB) -> World:
     """Return a trainer that has a player's live database."""
-    world = world_of(PeerSpec("trainer", role="training"), PeerSpec("player"), carrier="fluid")
+    world = world_of(PeerSpec("trainer", role="training"), PeerSpec("player"), carrier="pieces")
     world.publish(PLAYER, "games", "live.db", size=20 * MB)
     world.run(5.0)
     world.limit(PLAYER, rate, None)

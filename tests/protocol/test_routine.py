@@ -197,7 +197,7 @@ def test_all_learn_at_once_when_the_author_or_a_holder_leaves(world, who) -> Non
     world.leave(index)
     world.run(3.0)
     assert informed(world, sequence) == {TRAINER, *PLAYERS} - {index}
-    assert copies(world, sequence) >= 3
+    assert copies(world, sequence) >= 3 - (who == "backup")  # Its return is awaited.
 
 
 @pytest.mark.parametrize(

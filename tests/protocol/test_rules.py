@@ -105,7 +105,7 @@ def test_every_peer_names_the_same_holders() -> None:
 
 
 def test_lost_holder_is_replaced_after_a_delay() -> None:
-    world = together(*(PeerSpec(f"play-{i}") for i in range(8)))
+    world = together(*(PeerSpec(f"play-{i}", rules=RuleSettings(repair_after_seconds=0)) for i in range(8)))
     key = published(world, 0, "games")
     lost = next(name for name in placed(world, key) if name != "play-0")
     world.crash(world.checks.node_named(lost).index, machine=True)

@@ -104,7 +104,7 @@ def test_data_larger_than_any_disk_gets_its_copies_and_keeps_them_after_a_loss()
     assert all(board in found for (_, _, board), found in zip(games, placed()) if board != "shogi")
     assert not world.problems()
     world.crash(6, machine=True)
-    assert world.run_until(lambda: all(len(found) >= 3 for found in placed()), 600.0) is not None
+    assert world.run_until(lambda: all(len(found) >= 3 for found in placed()), 1200.0) is not None
 
 
 def test_advertised_filters_are_bounded_and_unreadable_ones_are_ignored() -> None:

@@ -2,7 +2,7 @@
 
 from artifacts import Origin, manifest_of
 
-from ringgossip.protocol.core import NEVER, Drop
+from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 
 ORIGIN = Origin()
@@ -22,10 +22,10 @@ def test_superseded_version_is_dropped_when_no_peer_downloads_it() -> None:
     versions.became_visible(V[0], False, 0.0)
     assert versions.next_wakeup() == NEVER
     versions.became_visible(V[1], False, 1.0)
-    assert drop(versions, 1.0) == ([], [])
+    assert drop(versions, 1.0) == []
     assert 1.0 < versions.next_wakeup() < NEVER
     pulled.clear()
-    assert drop(versions, versions.next_wakeup()) == ([Drop(V[0])], [V[0]])
+    assert drop(versions, versions.next_wakeup()) == [V[0]]
     assert versions.next_wakeup() == NEVER
 
 
@@ -50,7 +50,7 @@ def test_predecessor_is_kept_if_version_shrank_or_store_changed() -> None:
     assert versions.keeps_visible(foreign)
     assert not versions.keeps_visible(V[5])
     versions.became_visible(fewer, True, 1.0)
-    assert drop(versions, 1.0) == ([], [])
+    assert drop(versions, 1.0) == []
 
 
 def test_record_with_same_sequence_replaces_without_a_drop() -> None:
@@ -59,7 +59,7 @@ def test_record_with_same_sequence_replaces_without_a_drop() -> None:
     twin = ORIGIN.record(manifest_of(2, "twin"), sequence=1)
     assert versions.became_visible(V[0], False, 0.0) is None
     assert versions.became_visible(twin, False, 1.0) == V[0]
-    assert drop(versions, 9.0) == ([], []), "a drop would name the sequence that is visible"
+    assert drop(versions, 9.0) == [], "a drop would name the sequence that is visible"
     assert inventory.versions() == [twin]
 
 
@@ -68,7 +68,7 @@ def test_late_older_version_does_not_replace_the_newer() -> None:
     versions.became_visible(V[1], False, 0.0)
     versions.became_visible(V[0], False, 1.0)
     assert versions.visible(V[0].key) == V[1]
-    assert drop(versions, 1.0) == ([Drop(V[0])], [V[0]])
+    assert drop(versions, 1.0) == [V[0]]
 
 
 def test_a_lost_copy_is_not_dropped_as_well() -> None:
@@ -76,7 +76,7 @@ def test_a_lost_copy_is_not_dropped_as_well() -> None:
     versions.became_visible(V[0], False, 0.0)
     versions.became_visible(V[1], False, 1.0)
     versions.lost(V[0])
-    assert drop(versions, 1.0) == ([], [])
+    assert drop(versions, 1.0) == []
     versions.lost(V[1])
     assert versions.visible(V[1].key) is None
 
@@ -86,7 +86,7 @@ def an_old_one_that_is_pulled() -> tuple[set[bytes], Inventory, Versions]:
     versions = Versions(inventory, lambda root: root in pulled)
     for record in V[:2]:
         versions.became_visible(record, False, 1.0)
-    assert drop(versions, 1.0) == ([], [])
+    assert drop(versions, 1.0) == []
     return pulled, inventory, versions
 
 
@@ -94,7 +94,7 @@ def test_an_old_version_stays_for_as_long_as_the_newer_one_is_lost() -> None:
     pulled, inventory, versions = an_old_one_that_is_pulled()
     versions.lost(V[1])
     pulled.clear()
-    assert drop(versions, 10.0) == ([], []) and inventory.holds(V[0])
+    assert drop(versions, 10.0) == [] and inventory.holds(V[0])
     versions.became_visible(V[1], False, 20.0)
     assert versions.next_wakeup() == 20.0
     assert drop(versions, 20.0)[1] == [V[0]] and not inventory.holds(V[0])

@@ -160,6 +160,15 @@ class _Drawing:
 
 
 def draw(seed: int) -> Data:
+    story = _draw(seed)
+    if seed % 7 == 3:
+        choice = Random(seed).choice
+        keys = {"repair_after_seconds": choice((0, 40)), "disk": {"history_bytes": choice((0, 100_000))}}
+        story["peers"] = [keys | peer for peer in story["peers"]]
+    return story
+
+
+def _draw(seed: int) -> Data:
     if seed % 10 in (1, 4, 6, 8):
         return draw_fleet(seed)
     if seed % 10 in (0, 5):

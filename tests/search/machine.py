@@ -14,6 +14,7 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip.config import PeerConfig, load_config
+from ringgossip.content.record import Record
 from ringgossip.events import ArtifactExpired
 from ringgossip.identity import Address
 from ringgossip.identity.authority import enroll
@@ -158,6 +159,9 @@ class Machine:
         """Return what the peer holds of listed artifacts."""
         assert self.peer is not None
         return labels_in(*(Path(one.path) for one in self.peer.artifacts() if one.path))
+
+    def trash(self) -> list[Record]:
+        return self.peer._engine.core.query.trash()
 
     def reported_last_copies(self) -> list[Path]:
         """Return the changed databases in damaged/ that `status` asks the user to rescue."""

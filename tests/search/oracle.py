@@ -4,12 +4,13 @@
 2. Whatever a reader finds was once a finished state of its source, or a prefix of a growing file.
 3. At rest, delivered folders hold what counts, each thing once, and disks hold little that is not listed.
    Of a mirror they hold nothing that was rotated away, and they keep what a reader has added. A data
-   folder may keep one rotated checkpoint of each series.
+   folder may keep one rotated checkpoint of each series, besides its trash.
 4. While that is not so, `status` says it.
 5. A node that had a whole checkpoint still has one, unless a command, a rule or a lost disk removed it.
 6. Soon after a disk runs short, the peer has released what it may.
 
-The last two are in `reserves.py`. `extracts.py` extends the first to deleted games.
+The last two are in `reserves.py`. `extracts.py` extends the first to deleted games, and `going_back.py`
+to earlier models.
 """
 
 import hashlib
@@ -18,6 +19,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
+from math import inf
 from pathlib import Path
 
 from ringgossip.results import Artifact
@@ -313,10 +315,12 @@ class Oracle:
 
     def _waste(self, machine: Machine) -> Iterator[Finding]:
         known, status = machine.peer.artifacts(unlisted=True), machine.peer.status()
+        trash = machine.trash()
+        in_trash = {record.key.text for record in trash}
         expired = {
             one.name.partition("/")[0]
             for one in known
-            if one.unlisted == "expired" and one.text not in machine.pinned
+            if one.unlisted == "expired" and one.text not in machine.pinned | in_trash
             if (machine.data / "replicas" / one.text).exists()
         }
         undoable = _set_aside(machine, known)
@@ -333,5 +337,8 @@ class Oracle:
         used = sum(bytes_in(machine.data / name) for name in folders)
         # Rules keep up to three versions, and the manual allows one more for a file that changes.
         allowed = 4 * sum(one.size for one in known if one.unlisted != "expired") + status["kept"]["bytes"]
+        allowed += min(
+            sum(record.size for record in trash), machine.settings.get("disk", {}).get("history_bytes", inf)
+        )
         if used > allowed + machine.unindexed_bytes + _SPARE_BYTES:
             yield Finding("data folder too large", machine.name, "", f"{used} bytes")

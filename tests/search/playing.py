@@ -21,6 +21,7 @@ from tests.search.commands import MACHINES
 from tests.search.disks import SmallDisks
 from tests.search.extracts import DeletedGames, Extractions, UnsentGames
 from tests.search.files import MEMORY
+from tests.search.going_back import EarlierModels
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
 from tests.search.oracle import Oracle, is_busy
@@ -81,6 +82,7 @@ class Play(logging.Handler):
             self._unsent_games = UnsentGames(self.history)
             self._deleted_games = DeletedGames(self.history)
             self._extractions = Extractions(self.history)
+            self._earlier_models = EarlierModels(self.story, self.history)
             self._disks = SmallDisks(top)
             try:
                 with disks.use(self._disks), _counting_early_finishes(self.history):
@@ -122,6 +124,7 @@ class Play(logging.Handler):
                         if keys["by"] in (machine.name, "all"):
                             users.start_soon(getattr(steps, word), machine, keys)
             await self._await_rest()
+            self._findings += await self._earlier_models.check(self._oracle.living)
             for machine in self._oracle.living:
                 log.info(
                     "%s at the end: %s %s",
@@ -138,6 +141,7 @@ class Play(logging.Handler):
             for machine in self._machines.values():
                 machine.note_deletions()
                 self._extractions.observe(machine)
+                self._earlier_models.observe(machine)
                 self._findings += self._deleted_games.check(machine)
                 self._findings += self._unsent_games.check(machine)
                 self._findings += self._oracle.read(machine)

@@ -86,6 +86,8 @@ def releasable(machine: Machine, living: list[Machine], history: History) -> Ite
 
     for version in kept_for_undo(machine):
         yield kept("a step to undo", machine.data / "replicas" / version)
+    for record in machine.trash():
+        yield kept("its trash", machine.data / "replicas" / record.key.text)
     status = machine.peer.status()
     if not {"predecessors_kept", "leaving"} & {problem["code"] for problem in status["problems"]}:
         listed = {artifact.text for artifact in machine.peer.artifacts("games")} - machine.pinned

@@ -22,11 +22,10 @@ from ringgossip.protocol.download.sources import ChunkSource
 from ringgossip.protocol.membership.failure_detector import Suspicion
 from ringgossip.protocol.membership.local_node import LocalNode
 from ringgossip.protocol.membership.member_table import Standing
-from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer import PeerCore, on_copies
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.policy.eligibility import YES
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.replica_map import ReplicaMap
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.disk import Disk
@@ -182,13 +181,17 @@ def stored_unverified(patch: pytest.MonkeyPatch) -> None:
 
 def newest_dropped(patch: pytest.MonkeyPatch) -> None:
     """The newest version is dropped instead of the superseded one."""
-    drop_superseded = Versions.drop_superseded
+    drop_superseded = on_copies.drop_superseded
 
-    def wrong(versions: Versions, *arguments: Any) -> Any:
-        _, gone = drop_superseded(versions, *arguments)
-        return [Drop(versions.visible(record.key) or record) for record in gone], gone
+    def wrong(m: Any, now: float) -> Any:
+        return [
+            Drop(m.versions.visible(effect.record.key) or effect.record)
+            if isinstance(effect, Drop)
+            else effect
+            for effect in drop_superseded(m, now)
+        ]
 
-    patch.setattr(Versions, "drop_superseded", wrong)
+    patch.setattr(on_copies, "drop_superseded", wrong)
 
 
 def replica_over_the_users_file(patch: pytest.MonkeyPatch) -> None:

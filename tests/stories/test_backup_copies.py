@@ -18,9 +18,10 @@ SIZE = 100_000  # of what `publish_with` publishes
 TRAINER, AUTHOR = 0, 1
 
 
-def fleet(players):
-    delivers_games = RuleSettings(want_filters=(Filter("games"),))  # as `--deliver games=DIR` does
-    return world_of(PeerSpec("t", rules=delivers_games), *(PeerSpec(f"p{n}") for n in range(1, players + 1)))
+def fleet(players, **rules):
+    delivers_games = RuleSettings(want_filters=(Filter("games"),), **rules)  # as `--deliver games=DIR` does
+    others = (PeerSpec(f"p{n}", rules=RuleSettings(**rules)) for n in range(1, players + 1))
+    return world_of(PeerSpec("t", rules=delivers_games), *others)
 
 
 def backups(world, record):
@@ -60,7 +61,7 @@ def test_late_players_take_no_copy_of_what_has_enough():
 
 
 def test_stopped_trainer_is_replaced_as_a_holder_only_after_the_grace_period():
-    world = fleet(4)
+    world = fleet(4, repair_after_seconds=0)
     record = publish_with(world, AUTHOR, "games", "g.db", 20)
     world.leave(TRAINER)
     world.run(25.0)
@@ -70,7 +71,7 @@ def test_stopped_trainer_is_replaced_as_a_holder_only_after_the_grace_period():
 
 
 def test_returning_holder_gives_up_its_outdated_copy():
-    world = fleet(4)
+    world = fleet(4, repair_after_seconds=0)
     record = publish_with(world, AUTHOR, "games", "g.db", 20)
     absent = min(backups(world, record))
     world.crash(absent)

@@ -7,6 +7,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactCompleted
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
+from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import (
     Abandon,
     AcceptBody,
@@ -15,6 +16,7 @@ from ringgossip.protocol.core import (
     Evict,
     Finalise,
     Published,
+    Remember,
     Reserve,
     VerifyCopy,
 )
@@ -23,6 +25,7 @@ from ringgossip.simulation.checks.periodic import refusal_of
 from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.oracle.folders import Folder
+from ringgossip.simulation.oracle.history import require_history
 from ringgossip.simulation.oracle.ledger import Cause, Machine
 from ringgossip.simulation.oracle.outcome import Outcome
 from ringgossip.simulation.oracle.safety import BUCKET, Oracle, Violation
@@ -60,6 +63,7 @@ class Witness:
         checks.watch_before(Finalise, self._completes)
         checks.watch_before(Drop, self._removes)
         checks.watch_before(Evict, self._removes)
+        checks.watch_before(Remember, self._remembers)
         checks.watch(Published, self._answered)
         checks.watch(Reserve, self._begins)
         checks.watch(AcceptBody, self._receives)
@@ -115,7 +119,11 @@ class Witness:
                 takes,
                 {rule.kind: rule.newest for rule in spec.rules.keep},
             )
-        machine = Machine(node.name, [one.record for one in disk.holdings.values()], is_lasting(spec))
+        trashed = flag_rows.trashed(tuple((*row, value) for row, value in disk.flags.items()))
+        held = [copy.record for version, copy in disk.holdings.items() if version not in trashed]
+        trash = [copy.record for version, copy in disk.holdings.items() if version in trashed]
+        machine = Machine(node.name, held, is_lasting(spec), trash)
+        machine.limits_history = spec.rules.disk.history_bytes is not None
         _, machine.reads, machine.takes, machine.keeps = self._rights[node.index]
         machine.behind = max(0.0, -node.clock.offset - node.clock.wall_offset)
         machine.known, machine.collects = disk.records, spec.rules.collects
@@ -206,7 +214,19 @@ class Witness:
     def _removes(self, node: Node, effect: Drop | Evict) -> None:
         holding = node.disk.holdings.get((effect.record.key, effect.record.sequence))
         if holding is not None and holding.record.root == effect.record.root:
-            self.updated_oracle().removes(node.name, holding.record)
+            self._gives_up(node, holding.record)
+            require_history(self.oracle, node.name, holding.record)
+
+    def _remembers(self, node: Node, effect: Remember) -> None:
+        """For all other guarantees, a copy that goes into the trash is removed."""
+        for version, ended_at in flag_rows.trashed(((effect.key, effect.flag, effect.sequence),)).items():
+            if ended_at and version in node.disk.holdings:
+                self._gives_up(node, node.disk.holdings[version].record)
+
+    def _gives_up(self, node: Node, record: Record) -> None:
+        oracle = self.updated_oracle()
+        if record not in oracle.machines[node.name].trash:
+            oracle.removes(node.name, record)
 
     def _drained(self, node: Node, effect: DrainAnswered) -> None:
         self.updated_oracle().drained(

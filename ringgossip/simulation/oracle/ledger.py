@@ -34,6 +34,7 @@ class Machine:
     name: str
     held: Collection[Record]
     lasting: bool = True
+    trash: Collection[Record] = ()  # Only the promise of the history may count these copies.
     running: bool = False
     known: Mapping[ArtifactKey, Record] = field(default_factory=dict)  # its catalog
     unlisted: Callable[[Record], str] = lambda record: ""  # what `artifacts` shows for a known record
@@ -42,6 +43,7 @@ class Machine:
     copies: int = 1
     collects: bool = False
     is_short_of_room: bool = False  # A story has limited its disk or its quota.
+    limits_history: bool = False  # A story has set `history_bytes`.
     behind: float = 0.0  # seconds by which its wall clock is late
     reads: Collection[str] = ()  # the kinds that it may read
     takes: Collection[str] = ()  # the kinds of which it wants everything

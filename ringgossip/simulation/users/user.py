@@ -297,11 +297,11 @@ class User:
     # --- versions ---------------------------------------------------------------------------------
 
     def _with_version(
-        self, name: Name, origin: str | None, back: int, then: Callable[[Record], None]
+        self, name: Name, origin: str | None, back: int, then: Callable[[answers.KeptVersion], None]
     ) -> None:
         """Call `then` with the version that is `back` rows down in `versions`, if there is one."""
-        request = answers.VersionsRequest(*name, origin)
-        self.request("versions", request, lambda rows: then(rows[back][0]) if back < len(rows) else None)
+        request = answers.HistoryRequest(*name, origin)
+        self.request("versions", request, lambda rows: then(rows[back]) if back < len(rows) else None)
 
     def wait(self, name: Name, origin: str | None, back: int, timeout: float) -> None:
         """Wait for the version that counts, or for an older one."""
@@ -315,8 +315,10 @@ class User:
             if witness is not None and origin is None and answer.newer is None:
                 witness.updated_oracle().handed_out(node.name, answer.record, asked_at, delivered=False)
 
-        def fetch(record: Record) -> None:
-            self.request("wait", answers.WaitRequest(*name, record.origin, None, record.sequence, timeout))
+        def fetch(version: answers.KeptVersion) -> None:
+            self.request(
+                "wait", answers.WaitRequest(*name, version.key.origin, None, version.sequence, timeout)
+            )
 
         if back:
             self._with_version(name, origin, back, fetch)
@@ -330,10 +332,10 @@ class User:
             if not answer.unchanged:
                 self.request("rollback", answers.ArrivalRequest(answer.record, timeout))
 
-        def roll_back(record: Record) -> None:
+        def roll_back(version: answers.KeptVersion) -> None:
             if self._witness is not None:
                 self._witness.rolls_back(self._node, self._key(name))
-            request = answers.RollbackRequest(*name, record.sequence, record.origin, timeout)
+            request = answers.RollbackRequest(*name, version.sequence, version.key.origin, timeout)
             self.request("rollback", request, published)
 
         if self.core is not None:
