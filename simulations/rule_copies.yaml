@@ -9,6 +9,7 @@ quick: 9
 copies: 3
 seeds: [training-0, selfplay-0]
 network: {latency: {uniform: [0.002, 0.03]}, loss: 0.02}
+settings: {rules: {repair_after_seconds: 40}}
 workload:
   - publish: {by: {role: selfplay}, kind: games, name: selfplay.db, size: 1 MB, at: 5, spread: 10}
   - terminate: {peers: training-1, at: 25}

@@ -70,7 +70,7 @@ def test_versions_are_kept_listed_fetched_and_rolled_back(cluster: Cluster, tmp_
     everyone = ("holder", "late", "trainer")
     until(lambda: listed(late) == {4: everyone, 3: ("holder",), 2: ("holder",)})
     first, *_ = json.loads(command(late, "versions", "models", NAME, "--json"))["versions"]
-    assert list(first) == ["origin", "sequence", "published_at", "size", "holders"]
+    assert list(first) == ["origin", "sequence", "published_at", "size", "holders", "name", "ended_at"]
     assert (first["origin"], first["sequence"], first["size"]) == ("trainer", 4, SIZE)
     path = Path(command(late, "wait", "models", NAME, "--version", "2").strip())
     assert (path.name, path.read_bytes()) == (f"{NAME}@2", content(2))

@@ -51,12 +51,16 @@ class Run:
         return " ".join(one["text"] + one["remedy"] for one in problems if one["code"] == code)
 
 
-def on_peers(kind: str = "models", **keys: Any) -> Callable[..., Callable[[Path], None]]:
+def on_peers(
+    kind: str = "models", *, has_trash: bool = True, **keys: Any
+) -> Callable[..., Callable[[Path], None]]:
     """Turn a coroutine function that takes a `Run` into a test. `keys` configure the trainer."""
 
     def decorate(story: Callable[[Run], Awaitable[None]]) -> Callable[[Path], None]:
         def test(tmp_path: Path) -> None:
             run = Run(tmp_path, kind, keys)
+            if not has_trash:
+                run.b.settings["disk"] = {"history_bytes": 0}
 
             async def main() -> None:
                 async with trio.open_nursery() as run.nursery:

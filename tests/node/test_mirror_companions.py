@@ -73,7 +73,7 @@ async def test_rollback_brings_back_the_checksum_too(run: Run) -> None:
     assert read(run, "best.sha256") == checksum(read(run, "best")) == first
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_checksums_rotate_with_their_checkpoints(run: Run) -> None:
     for step in (1, 2, 3):
         await save_with_checksum(run, f"step-{step}", 100)

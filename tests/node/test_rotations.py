@@ -22,7 +22,7 @@ async def rotate(run: Run, rows: list[tuple[str, ...]]) -> None:
         before = names
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_rotation_leaves_one_checkpoint_and_one_to_undo_whatever_their_names(run: Run) -> None:
     await rotate(run, ROWS)
     assert run.delivered() == {row[-1].removesuffix("/") for row in ROWS} and not run.problem()

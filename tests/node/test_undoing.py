@@ -1,4 +1,4 @@
-"""A bad save and a mistaken deletion in a mirrored folder can be undone: real peers in virtual time."""
+"""A bad save and a mistaken deletion in a mirror can be undone, even if the history has no budget."""
 
 import pytest
 import trio
@@ -16,7 +16,7 @@ async def restart_player(run: Run) -> None:
     await until_quiet(REST)
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_rollback_undoes_a_bad_save_after_a_restart_of_the_holder(run: Run) -> None:
     await run.save("best")
     good = (run.folder / "best").read_bytes()
@@ -28,7 +28,7 @@ async def test_rollback_undoes_a_bad_save_after_a_restart_of_the_holder(run: Run
     assert (run.b.inbox / "models/best").read_bytes() == good
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_rollback_undoes_a_mistaken_deletion(run: Run) -> None:
     await run.save("checkpoint-2/weights", "checkpoint-4/weights")
     await run.save(delete="checkpoint-2")
@@ -44,7 +44,7 @@ async def test_rollback_undoes_a_mistaken_deletion(run: Run) -> None:
 
 
 @pytest.mark.essential
-@on_peers()
+@on_peers(has_trash=False)
 async def test_ended_checkpoint_is_not_delivered_again_when_the_user_ends_its_successor(run: Run) -> None:
     await run.save("step-1")
     await run.save("step-2", delete="step-1")
@@ -61,7 +61,7 @@ async def rotate(run: Run, name: str, steps: range) -> None:
         await run.save(name.format(step), delete=name.format(step - 1) if step > steps[0] else "")
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_what_was_deleted_while_the_peer_was_down_outlasts_later_rotations(run: Run) -> None:
     await run.save("step-9000")
     await run.a.stop()
@@ -74,7 +74,7 @@ async def test_what_was_deleted_while_the_peer_was_down_outlasts_later_rotations
     assert run.delivered() == {"step-4", "step-9000"}
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_all_that_was_cleared_just_before_a_new_run_outlasts_its_rotations(run: Run) -> None:
     await run.save("step-8000")
     await run.save("step-9000", rest=70)
@@ -84,7 +84,7 @@ async def test_all_that_was_cleared_just_before_a_new_run_outlasts_its_rotations
     assert kept == [1, 1, 0, 1]
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_what_a_killed_save_has_deleted_outlasts_the_rotations_of_another_model(run: Run) -> None:
     await run.save("2p-step-8")
     await run.save("4p-step-1")
@@ -97,7 +97,7 @@ async def test_what_a_killed_save_has_deleted_outlasts_the_rotations_of_another_
     assert "2p-step-8" in run.delivered()
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_file_that_is_cut_in_every_save_does_not_make_holders_keep_every_save(run: Run) -> None:
     for step in range(1, 6):
         await write(run.folder, f"broken-{step}", b"PK\x03\x04 cut")
@@ -105,7 +105,7 @@ async def test_file_that_is_cut_in_every_save_does_not_make_holders_keep_every_s
     assert [len(await run.a.peer.versions("models", f"step-{step}")) for step in (2, 3, 4)] == [0, 0, 1]
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_what_a_killed_save_has_deleted_outlasts_a_run_that_clears_that_save(run: Run) -> None:
     await run.save("step-9000", "progress")
     (run.folder / "step-9000").unlink()
@@ -117,7 +117,7 @@ async def test_what_a_killed_save_has_deleted_outlasts_a_run_that_clears_that_sa
     assert len(await run.a.peer.versions("models", "step-9000")) == 1
 
 
-@on_peers()
+@on_peers(has_trash=False)
 async def test_rollback_in_the_moment_after_a_rotation_stays(run: Run) -> None:
     await run.save("step-1")
     await run.save("step-2", delete="step-1", rest=0)

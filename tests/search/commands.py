@@ -40,10 +40,9 @@ class _FromFlags(Machine):
         return self.disk.with_name("keys")
 
     def _file(self) -> Path:
-        """Write node.yaml. In most stories it only scales the defaults to the disk."""
+        """Write node.yaml. In a drawn story it only scales the defaults to the disk."""
         keys = {key: value for key, value in self.settings.items() if key not in ("share", "deliver", "may")}
-        disk = default_limits() | keys.get("disk", {})
-        (path := self.disk / "node.yaml").write_text(json.dumps(keys | {"disk": disk}))
+        (path := self.disk / "node.yaml").write_text(json.dumps({"disk": default_limits()} | keys))
         return path
 
     def _reader(self, **more: str) -> Callable[..., PeerConfig]:

@@ -161,7 +161,7 @@ class _Drawing:
 
 def draw(seed: int) -> Data:
     story = _draw(seed)
-    if seed % 7 == 3:
+    if seed % 3 == 0 and "command" not in story["peers"][0]:
         choice = Random(seed).choice
         keys = {"repair_after_seconds": choice((0, 40)), "disk": {"history_bytes": choice((0, 100_000))}}
         story["peers"] = [keys | peer for peer in story["peers"]]

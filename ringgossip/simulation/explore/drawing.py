@@ -47,9 +47,9 @@ class _Drawing:
         self._is_returning = seed % 4 == 1 and not self._is_failover
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
         self._limiting = Random(derive(seed, "keep")) if seed % 6 == 3 else None
-        self._rules: Data = {"repair_after_seconds": (0, 40)[seed // 2 % 2]}
+        self._node_keys: Data = {"repair_after_seconds": (0, 40)[seed // 2 % 2]}
         if seed % 7 == 3:
-            self._rules["disk"] = {"history_bytes": (0, 250_000)[seed // 7 % 2]}
+            self._node_keys["disk"] = {"history_bytes": (0, 250_000)[seed // 7 % 2]}
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
         self._present = list(self._names)  # nodes that have joined and are not permanently removed
         self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
@@ -472,7 +472,7 @@ class _Drawing:
             "copies": self._one((1, 2, 2, 3)),
             "network": {"latency": self._one((0.002, 0.02, 0.1))}
             | ({"carrier": "fluid"} if self._is_slow else {}),
-            "settings": SETTINGS | {"rules": SETTINGS["rules"] | self._rules},
+            "settings": SETTINGS | {"rules": SETTINGS["rules"] | self._node_keys},
             "workload": self._workload,
             "faults": self._faults,
             "safety": round(self._now + _QUIET),

@@ -2,6 +2,13 @@
 # start of its first cell, and the setups that show it.
 
 0.6.0:
+  you watch the size of data folders:
+    - share, overwritten
+    - share, with an emptied report
+    - as
+    - as, with markers
+    - mirror, with an emptied report
+    - link
   a folder of models has empty files:
     - share, with markers
     - mirror, with markers
@@ -27,6 +34,13 @@
     - link to files that are saved together
 
 0.7.0:
+  you watch the size of data folders:
+    - share, overwritten
+    - share, with an emptied report
+    - as
+    - as, with markers
+    - mirror, with an emptied report
+    - link
   you have raised `newest` to make up for empty files:
     - newest, with markers
     - newest, with markers in a mirror
