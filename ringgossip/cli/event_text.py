@@ -171,7 +171,10 @@ def _sentence(event: Event) -> str:
             origin, _, name = rest.partition("/")
             options = ["--to", str(event.undo_to), "--origin", origin]
             words = [*options, "--", kind, name] if name.startswith("-") else [kind, name, *options]
-            return f"{_version(event)} expired; to undo that, run `ringgossip rollback {shlex.join(words)}`"
+            command = f"ringgossip rollback {shlex.join(words)}"
+            return (
+                f"{_version(event)} expired; to undo that, run `{command}` (with --save for its whole save)"
+            )
         case events.ArtifactExpired():
             return f"{_version(event)} expired; its replicas are removed unless they are pinned"
         case events.ArtifactWithdrawn():

@@ -84,7 +84,10 @@ def _gc_text(done: Mapping[str, Any]) -> str:
     if (history := done.get("history")) and history["files"]:
         size = f"{bytes_text(history['bytes'])} in {count_text(history['files'], 'file')}"
         budget = bytes_text(history["budget_bytes"])
-        parts.append(f"Of that, the history takes {size}, within a budget of {budget}; --force frees it.")
+        parts.append(
+            f"The history uses {size} of its budget of {budget}; --force frees that.\n"
+            "The last step back of each model is outside the budget: `ringgossip status` shows it as kept."
+        )
     verb = "would remove" if done["dry_run"] else "removed"
     for title, entries in ((verb, done["removed"]), ("stays", done["kept"])):
         largest = sorted(entries, key=lambda entry: -entry["bytes"])[:_MAX_ROWS]

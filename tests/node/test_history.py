@@ -164,3 +164,17 @@ async def test_history_ends_with_its_time_and_its_number_of_files(run):
         assert len(in_trash(run)) == 2
         await trio.sleep(240)
         assert not in_trash(run)
+
+
+@on_peers()
+async def test_fetched_version_keeps_its_end_time_and_gc_says_that_it_stays(run):
+    for version in range(1, 5):
+        await write(run, "best", b"weights %d" % version)
+    before = [version.ended_at for version in await run.a.peer.versions("models")]
+    await fetch(run, "best", 1)
+    assert [version.ended_at for version in await run.a.peer.versions("models")] == before
+    done = await run.b.peer.gc(force=True)
+    assert [[item["what"] for item in done[key]] for key in ("removed", "kept")] == [
+        ["models/a/best@2"],
+        ["models/a/best@1"],
+    ]

@@ -49,7 +49,12 @@ class Survey:
         for row in map(Row._make, rows):
             version = row.origin, row.name, row.sequence
             if version in self.rows or len(self.rows) < _MAX_ROWS:
-                self.rows.setdefault(version, (row, {}))[1][holder] = None
+                known, holders = self.rows.get(version, (row, {}))
+                # A node that fetched a version afterwards knows only a time by which it had ended.
+                self.rows[version] = (
+                    (row if row.ended_at < known.ended_at else known),
+                    holders | {holder: None},
+                )
 
 
 class Recall:

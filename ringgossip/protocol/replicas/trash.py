@@ -183,7 +183,12 @@ class Trash:
         twin = self._by_key.get(record.key, {}).get(record.root)
         if twin is None:
             return []
-        return self.forget(twin) + ([] if self._context.inventory.holds(twin) else [Evict(twin)])
+        ended_at = self.ended_at(twin)
+        out = self.forget(twin)
+        if not self._context.inventory.holds(twin):
+            return [*out, Evict(twin)]
+        put_newest(self._ended_at, twin, ended_at, MAX_FILES)  # It is listed until its lease ends.
+        return out
 
     def superseded(self, newest: Record, before: Record | None) -> Out:
         """Handle an artifact's next record, or its end. What the user ends takes its history along."""

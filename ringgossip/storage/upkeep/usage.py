@@ -10,6 +10,7 @@ from ringgossip.content.record import Record
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.spares import Spares
+from ringgossip.storage.index.tables import PartialRow
 
 
 class Damaged(NamedTuple):
@@ -28,11 +29,16 @@ class Stored(NamedTuple):
     reserve_bytes: int  # what goes first when room is needed
 
 
+def _received_bytes(row: PartialRow) -> int:
+    """An interrupted download is a sparse file."""
+    return min(row.record.size, int.from_bytes(row.have).bit_count() * row.record.chunk_size)
+
+
 def stored(holdings: Holdings, spares: Spares, is_backup: Callable[[Record], bool]) -> Stored:
     """Add up the sizes in the table of places, without I/O. Blocks that files share count for each."""
     bases = {place for places in holdings.table.previous_places().values() for place in places}
     own = backup = 0
-    reserve = sum(idle.row.record.size for idle in spares.idle())
+    reserve = sum(_received_bytes(idle.row) for idle in spares.idle())
     for place in holdings.table.all_places():
         if place in bases:
             reserve += _stored_bytes(place)

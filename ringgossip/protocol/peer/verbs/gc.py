@@ -15,6 +15,7 @@ from ringgossip.protocol.requests.tasks import Pause, Task
 FORCE: Final = "--force removes it"
 _PLEDGE_SECONDS: Final = 10.0  # How long each batch waits for other nodes to promise to keep their copies.
 _BATCH: Final = 200
+_IN_USE: Final = "a `wait` or `rollback` has just asked for it; try again later"
 _REASON: Final = "`gc` removed it"
 
 
@@ -36,6 +37,8 @@ def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
     if request.force:
         trash = [record for record in m.trash.records() if not m.inventory.holds(record)]
         rows += [GcRow(record, False, "history") for record in trash]
+        in_use = set(m.trash.records()).difference(row.record for row in rows)
+        rows += [GcRow(record, False, "history", _IN_USE) for record in m.trash.records() if record in in_use]
         for records in () if request.dry_run else _batches(trash):
             yield Pause(m.trash.delete(filter(m.trash.__contains__, records), _REASON), m.tasks.now)
     return rows

@@ -1,5 +1,7 @@
 """`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version."""
 
+import shlex
+
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.saves import SavedFile, members_of, pack_save
@@ -24,9 +26,10 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
     slot, sequence, deadline = slot_of(request), request.to, m.tasks.now + request.timeout
     kind, name = slot.kind, slot.name
     if KINDS[kind].has_games or (KINDS[kind].live and m.choice.listed(slot)):
+        source = "the live database" if KINDS[kind].has_games else "the file that has this name now"
         raise UsageError(
-            f"{kind} cannot be rolled back, because the next snapshot of the live database would undo "
-            f"it: get the file with `ringgossip wait {kind} {name} --version {sequence}`"
+            f"{kind} cannot be rolled back, because the next snapshot of {source} would undo "
+            f"it: get the file with `ringgossip wait {kind} {shlex.quote(name)} --version {sequence}`"
         )
     yield from first_exchange(m, slot, deadline)
     targets = []

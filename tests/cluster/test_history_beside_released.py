@@ -1,0 +1,22 @@
+"""A real peer of the last release keeps no trash, but follows a rollback from one."""
+
+from pathlib import Path
+
+from cluster import Cluster
+from releases import NEWEST, python_of
+from waiting import until
+
+
+def test_version_from_the_trash_reaches_a_released_peer(cluster: Cluster, tmp_path: Path) -> None:
+    python = python_of(NEWEST)
+    (folder := tmp_path / "models").mkdir()
+    author = cluster.node("author", share=[{"kind": "models", "folder": str(folder)}]).start()
+    nodes = [author, cluster.node("new").start(), old := cluster.node("old").start(python=python)]
+    until(lambda: all(node.sees(["author", "new", "old"]) for node in nodes), "all to meet")
+    for version in (1, 2, 3):
+        (folder / "best.tmp").write_bytes(b"weights %d" % version)
+        (folder / "best.tmp").rename(folder / "best")
+        assert author.client.publish("models", folder / "best", copies=2).fulfilled
+    until(lambda: author.client.versions("models", "best")[-1].holders == ("new",), "the trash to have it")
+    assert author.client.rollback("models", "best", 1, copies=2).fulfilled
+    assert (old.data / "replicas/models/author/best").read_bytes() == b"weights 1"
