@@ -36,6 +36,7 @@ from tests.search.steps import Steps
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
 LONG_RUN = 300  # stories, which must reach each of these situations
 SITUATIONS = (
+    "fetched from the history",
     *(f"saved {how}" for how in ("slowly", "by rename", *ACCIDENTS)),
     *(f"connected {how}" for how in READERS),
     *(f"read {what}" for what in (".db", ".jsonl", ".log", ".pth", ".sha256", "latest", "a folder")),

@@ -102,7 +102,7 @@ def test_file_of_a_restored_trainer_is_a_leftover():
           - replace: {peers: a, backup: 8.51, at: 22}
     """)
     assert ending.listed("b") == ["a/file@3"]
-    assert ending.held("b") == ["a/file@2", "a/file@3"]  # with the one step that can be undone
+    assert ending.held("b") == ["a/file@1", "a/file@2", "a/file@3"]  # with its history
 
 
 @pytest.mark.parametrize("rules", ["[{kind: models, seconds: 3600}]", "[]"], ids=["raised", "removed"])
