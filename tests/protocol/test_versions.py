@@ -97,14 +97,14 @@ def test_an_old_version_stays_for_as_long_as_the_newer_one_is_lost() -> None:
     assert drop(versions, 10.0) == [] and inventory.holds(V[0])
     versions.became_visible(V[1], False, 20.0)
     assert versions.next_wakeup() == 20.0
-    assert drop(versions, 20.0)[1] == [V[0]] and not inventory.holds(V[0])
+    assert drop(versions, 20.0) == [V[0]] and not inventory.holds(V[0])
 
 
 def test_old_versions_are_dropped_after_the_newest_is_evicted() -> None:
     pulled, inventory, versions = an_old_one_that_is_pulled()
     versions.lost(V[1], let_go=True)
     pulled.clear()
-    assert drop(versions, versions.next_wakeup())[1] == [V[0]] and not inventory.holds(V[0])
+    assert drop(versions, versions.next_wakeup()) == [V[0]] and not inventory.holds(V[0])
 
 
 def test_no_state_remains_after_all_versions_are_lost() -> None:
