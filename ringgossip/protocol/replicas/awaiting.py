@@ -97,7 +97,7 @@ class Awaiting:
         return peer if candidate is None else candidate.place
 
     def _may_return(self, peer: PeerId) -> bool:
-        """Return whether a member is absent, and nothing shows that it has gone for good."""
+        """Return whether a member is absent, and nothing shows that it has left permanently."""
         if peer in self._membership.alive():
             return False
         member = self._membership.member(peer)
