@@ -53,6 +53,7 @@ CODES: Final = {
     "token_ends": ERROR,
     "plain_text": WARNING,
     "not_published": WARNING,
+    "save_in_doubt": WARNING,
     "lagging": WARNING,
     "bucket_dropped": WARNING,
     "games_continued": WARNING,

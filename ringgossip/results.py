@@ -178,6 +178,42 @@ class Receipt(_ReceiptFields, LikeDataclass):
         }
 
 
+class CommitReceipt(NamedTuple):
+    """What `commit` has sent. The last six fields are those of a `Receipt`, and count whole saves."""
+
+    folder: str
+    files: tuple[str, ...]  # the new and changed names
+    deleted: tuple[str, ...]
+    size: int
+    copies: int
+    wanted: int
+    holders: tuple[str, ...]
+    missing: tuple[str, ...]
+    unchanged: bool
+    warnings: tuple[str, ...]
+
+    @classmethod
+    def read(cls, data: Mapping[str, Any]) -> "CommitReceipt":
+        """Build a receipt from the output of `as_dict`."""
+        values = map({**data["commit"], **data["receipt"]}.__getitem__, cls._fields)
+        return cls._make(tuple(value) if isinstance(value, list) else value for value in values)
+
+    @property
+    def fulfilled(self) -> bool:
+        """Whether the requested number of copies exists."""
+        return self.copies >= self.wanted
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the receipt as `ringgossip commit --json` prints it."""
+        receipt = {
+            key: list(value) if isinstance(value, tuple) else value for key, value in self._asdict().items()
+        }
+        return {
+            "commit": {key: receipt.pop(key) for key in ("folder", "files", "deleted", "size")},
+            "receipt": receipt,
+        }
+
+
 class Retired(tuple[str, int]):
     """The result of `retire` on an opened peer: the plain pair of 0.2.0, with names for its items."""
 

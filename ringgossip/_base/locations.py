@@ -82,6 +82,7 @@ class FolderFlag(NamedTuple):
     exclude: tuple[str, ...] = ()
     replace: bool = False
     by_node: bool = False
+    commits: bool = False
 
     @property
     def key(self) -> str:
@@ -102,7 +103,8 @@ def last_folder_flags(data: Path | str) -> list[FolderFlag]:
     for option, value in pairwise(words):
         kind, _, folder = value.partition("=")
         if option in ("--share", "--mirror"):
-            flags.append(FolderFlag(option, kind, Path(folder), exclude))
+            commits = option == "--mirror" and "--commits" in words
+            flags.append(FolderFlag(option, kind, Path(folder), exclude, commits=commits))
         elif option == "--deliver":
             flags.append(
                 FolderFlag(option, kind, Path(folder), (), "--replace" in words, "--by-node" in words)

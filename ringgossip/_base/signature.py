@@ -44,10 +44,14 @@ class Signature(NamedTuple):
         """Return whether the file is unchanged. Ignores ctime, which link, chmod and rename also update."""
         return self.identity() == other.identity()
 
+    @property
+    def tick(self) -> int:
+        """Nanoseconds for which the file system's clock may stand still. exFAT counts in steps of 10 ms."""
+        return FINE_TICK if self.ctime % 10**7 else _COARSE_TICK
+
     def is_settled(self, now_ns: int) -> bool:
         """Return whether the file system's clock has ticked since the ctime, so a write must change it."""
-        tick = FINE_TICK if self.ctime % 10**7 else _COARSE_TICK  # exFAT counts in steps of 10 ms.
-        return now_ns - self.ctime >= tick
+        return now_ns - self.ctime >= self.tick
 
     def has_grown_from(self, earlier: "Signature") -> bool:
         """Return whether this is the same inode with more bytes. Ignores both times."""

@@ -25,7 +25,7 @@ from typing import (
     overload,
 )
 
-from ringgossip.api.arguments import MAPPING, Progress, argument_type, without_none
+from ringgossip.api.arguments import MAPPING, FilePath, Progress, argument_type, without_none
 from ringgossip.errors import UsageError
 
 P = ParamSpec("P")
@@ -68,6 +68,8 @@ class Verb:
         self._defaults.update(declared.__kwdefaults__ or {})
         self.reports_progress = self._defaults.pop("progress", _REQUIRED) is None
         self._types = {name: argument_type(annotations[name]) for name in self._defaults}
+        paths = (name for name in self._defaults if annotations[name] == FilePath)
+        self._default_paths = [name for name in paths if isinstance(self._defaults[name], str)]
         self._returns = annotations["return"]
         self._key = key
         self._streamed = ("",) if get_origin(self._returns) is list and not key else streamed
@@ -86,6 +88,8 @@ class Verb:
             for name, value in given.items()
             if value is not None and not _same(value, self._defaults[name])
         }
+        for name in self._default_paths:  # They are relative to the caller's folder, and not the peer's.
+            sent[name] = sent.get(name) or self._types[name].encode(self._defaults[name])
         if keywords and self._var_keywords:
             sent[self._var_keywords] = keywords
         return Call(self.name, sent, self._read, progress, self.reports_progress and progress is None)

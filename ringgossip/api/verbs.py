@@ -15,6 +15,7 @@ from ringgossip.api.declaring import Call, attribute, immediate, waiting
 from ringgossip.results import (
     Artifact,
     BreakerShape,
+    CommitReceipt,
     DrainResult,
     Explanation,
     Extended,
@@ -74,6 +75,24 @@ class Verbs:
         Raises `UsageError` for bad arguments, `ArtifactRefused` or `SnapshotPostponed` for a problem with the
         file, `OperationFailed` if the name is taken, and `TimedOut` if the record is not even on the local
         disk within `timeout`.
+        """
+
+    @waiting()
+    def commit(
+        self,
+        path: FilePath = ".",
+        *,
+        copies: int = 0,
+        timeout: Seconds = 60.0,
+        progress: Progress | None = None,
+    ) -> CommitReceipt:
+        """Send what has changed below `path`, a mirror with `commits` or one of its subfolders, as one save.
+
+        Once it returns, you may overwrite or delete anything there. It waits up to `timeout` seconds until
+        `copies` other nodes each hold the whole save; as for `publish`, too few is not an error.
+
+        Raises `UsageError` for any other folder, and `ArtifactRefused` if a file is not whole; then nothing
+        leaves. Raises `TimedOut` if there is no room for a copy, and no other node has taken the save.
         """
 
     @waiting()

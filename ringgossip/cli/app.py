@@ -32,6 +32,7 @@ GROUPS = {
     },
     "Publish and fetch": {
         "publish": ("ringgossip.cli.artifacts", "publish a file, and optionally wait for copies"),
+        "commit": ("ringgossip.cli.commit", "send the changes in a mirror with --commits as one save"),
         "wait": ("ringgossip.cli.artifacts", "wait until a file is here, and print its path"),
         "artifacts": ("ringgossip.cli.artifacts", "list the artifacts and their holders"),
         "versions": ("ringgossip.cli.history", "list the available versions of a name"),

@@ -16,7 +16,7 @@ from ringgossip.cli.output import Bar, count_only, emit, note, table
 from ringgossip.errors import UsageError
 
 if TYPE_CHECKING:
-    from ringgossip.client import Artifact, Receipt
+    from ringgossip.results import Artifact, CommitReceipt, Receipt
 
 # --- metadata ---------------------------------------------------------------------------------
 
@@ -170,8 +170,13 @@ def receipt_text(receipt: "Receipt") -> str:
     """Describe a publication and its copies."""
     artifact = receipt.artifact
     done = "Unchanged since" if receipt.unchanged else "Published"
-    lines = [f"{done} {artifact.text}, version {artifact.sequence}, {bytes_text(artifact.size)}."]
-    lines += [f"Note: {warning}." for warning in receipt.warnings]
+    first = f"{done} {artifact.text}, version {artifact.sequence}, {bytes_text(artifact.size)}."
+    return "\n".join([first, *copies_lines(receipt)])
+
+
+def copies_lines(receipt: "Receipt | CommitReceipt") -> list[str]:
+    """Return the lines about the warnings and the holders."""
+    lines = [f"Note: {warning}." for warning in receipt.warnings]
     if receipt.holders:
         lines.append(f"Verified copies: {receipt.copies}, on {', '.join(receipt.holders)}.")
     if not receipt.fulfilled:
@@ -179,7 +184,7 @@ def receipt_text(receipt: "Receipt") -> str:
             f"; not yet on {', '.join(receipt.missing)}" if receipt.missing else "; no other node is online"
         )
         lines.append(f"Wanted: {receipt.wanted}{lacking}. It stays published and keeps replicating.")
-    return "\n".join(lines)
+    return lines
 
 
 # --- withdraw ---------------------------------------------------------------------------------

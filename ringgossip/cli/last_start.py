@@ -45,10 +45,10 @@ def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], da
 
 
 def _key_words(entries: Sequence[Any]) -> list[str]:
-    """Return the `--exclude`, `--replace` and `--by-node` that set the keys of these entries or flags."""
+    """Return the flags, such as `--exclude`, that set the keys of these entries or flags."""
     globs = dict.fromkeys(glob for entry in entries for glob in getattr(entry, "exclude", ()))
     words = [word for glob in globs for word in ("--exclude", glob)]
-    for key, flag in (("replace", "--replace"), ("by_node", "--by-node")):
+    for key, flag in (("replace", "--replace"), ("by_node", "--by-node"), ("commits", "--commits")):
         if any(getattr(entry, key, False) for entry in entries):
             words.append(flag)
     return words
@@ -74,7 +74,10 @@ def dropped_flags(config: "PeerConfig") -> list[str]:
         elif flag.key == "share":
             excluded = {glob for entry in entries for glob in entry.exclude}
             lacking.append(
-                flag._replace(exclude=tuple(glob for glob in flag.exclude if glob not in excluded))
+                flag._replace(
+                    exclude=tuple(glob for glob in flag.exclude if glob not in excluded),
+                    commits=flag.commits and not any(entry.commits for entry in entries),
+                )
             )
         else:
             replace = flag.replace and not any(entry.replace for entry in entries)
@@ -112,7 +115,11 @@ def with_last_flags(config: "PeerConfig", status: Mapping[str, Any] | None) -> "
     with suppress(UsageError):  # The flags contradict what node.yaml says now; the next start reports that.
         shares = [
             ShareFolder(
-                kind=flag.kind, folder=flag.folder, mirror=flag.option == "--mirror", exclude=flag.exclude
+                kind=flag.kind,
+                folder=flag.folder,
+                mirror=flag.option == "--mirror",
+                exclude=flag.exclude,
+                commits=flag.commits,
             )
             for flag in flags
             if flag.key == "share"

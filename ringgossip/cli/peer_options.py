@@ -25,7 +25,7 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
         from ringgossip.cli.other_user import become_sudo_user, data_of_sudo_user
 
         addresses = {key: options.pop(key) for key in last_start.ADDRESS_FLAGS}
-        keys = {key: options.pop(key) for key in ("exclude", "replace", "by_node")}
+        keys = {key: options.pop(key) for key in ("exclude", "replace", "by_node", "commits")}
         entries = folder_flags(share, deliver, mirror, **keys)
         named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
         if (data := data_of_sudo_user(options["data"], options["config_path"], named)) is not None:
@@ -72,6 +72,11 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
             "--deliver", **folders, help="Put the cluster's files of this kind into DIR; repeatable."
         ),
         click.option(
+            "--commits",
+            is_flag=True,
+            help="Send from the folders of --mirror only what `ringgossip commit` says.",
+        ),
+        click.option(
             "--mirror", **folders, help="Like --share, and what your program rotates out of DIR expires."
         ),
         click.option("--share", **folders, help=f"Publish the files in DIR; repeatable. {KINDS_HELP}"),
@@ -87,10 +92,11 @@ def folder_flags(
     exclude: Iterable[str] = (),
     replace: bool = False,
     by_node: bool = False,
+    commits: bool = False,
 ) -> dict[str, Any]:
     """Return the entries that `--share`, `--deliver` and `--mirror` add to node.yaml, by key.
 
-    `exclude` applies to each shared folder, and `replace` and `by_node` to each delivered one.
+    `exclude` applies to each shared folder, `commits` to each mirror, and the others to each delivered one.
     """
     from ringgossip.config import DeliverRule, ShareFolder
 
@@ -114,13 +120,15 @@ def folder_flags(
     delivered = partial(DeliverRule, replace=replace, by_node=by_node or None)
     shares = (
         *(entry("--share", shared, text) for text in share),
-        *(entry("--mirror", partial(shared, mirror=True), text) for text in mirror),
+        *(entry("--mirror", partial(shared, mirror=True, commits=commits), text) for text in mirror),
     )
     rules = tuple(entry("--deliver", delivered, text) for text in deliver)
     if globs and not shares:
         raise UsageError(
             "--exclude applies to the folders of --share and --mirror, and there is none: add one"
         )
+    if commits and not mirror:
+        raise UsageError("--commits applies to the folders of --mirror, and there is none: add one")
     if (replace or by_node) and not rules:
         flag = "--replace" if replace else "--by-node"
         raise UsageError(f"{flag} applies to the folders of --deliver, and there is none: add one")

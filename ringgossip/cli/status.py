@@ -116,7 +116,15 @@ def _saves(mirror: Mapping[str, Any], *, is_named: bool) -> Iterator[tuple[str, 
         age = f"{_number('age_seconds', last['age_seconds'])} ago"
         yield "last save", [files(last), bytes_text(last["size"]), age, holders]
     if waiting := mirror["waiting"]:
-        yield "next save", [files(waiting), printable(f"waits because {waiting['reason']}")]
+        release = f"`{waiting['command']}` sends that file now" if "command" in waiting else ""
+        yield (
+            "next save",
+            [files(waiting), printable(f"waits because {waiting['reason']}"), printable(release)],
+        )
+    if changes := mirror.get("uncommitted"):
+        more = changes["files"] - len(changes["names"])
+        names = [*changes["names"], f"and {more:,} more" if more else ""]
+        yield "uncommitted", [*map(printable, names), printable(f"`{changes['command']}` sends them")]
 
 
 def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:

@@ -121,13 +121,13 @@ def _with_flags(entries: tuple[Any, ...], flags: Iterable[Any]) -> tuple[Any, ..
 
 
 def _with_keys_of(flag: ShareFolder | DeliverRule, entry: Any) -> Any:
-    """Return `entry` with what `--mirror`, `--exclude`, `--replace` and `--by-node` say about its folder."""
+    """Return `entry` with what `--mirror`, `--commits` and the other flags say about its folder."""
     if isinstance(flag, DeliverRule):
         return replace(entry, replace=entry.replace or flag.replace, by_node=flag.by_node or entry.by_node)
     if flag.mirror and not entry.mirror:
         entry = replace(entry, mirror=True, folders=entry.folders or None)
     added = tuple(glob for glob in flag.exclude if glob not in entry.exclude)
-    return replace(entry, exclude=entry.exclude + added)
+    return replace(entry, exclude=entry.exclude + added, commits=entry.commits or flag.commits)
 
 
 def _apply_no_proxy(settings: PeerConfig, environment: Mapping[str, str]) -> PeerConfig:

@@ -152,6 +152,7 @@ class ShareFolder:
     )
     mirror: bool = key(SWITCH, "a name that is deleted here expires once it has a successor", default=False)
     complete: str = key(TEXT, "the file without which a folder is unfinished", default="")
+    commits: bool = key(SWITCH, "in a mirror: only `ringgossip commit` sends or ends anything", default=False)
 
     @property
     def has_folders(self) -> bool:
@@ -177,6 +178,12 @@ class ShareFolder:
             return False  # Other files say when a save is finished.
         return self.kind in ("models", "npz")  # Only these kinds verify such files.
 
+    def selects_folder(self, path: str) -> bool:
+        """Return whether `folders:` names a subfolder as one version."""
+        if self.folders is True:
+            return fits(path, self.match)
+        return any(fits(name, self.folders) for name in (path, path.rpartition("/")[2]) if self.folders)
+
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""
         return self.as_.removesuffix("/") + "/" * self.has_folders if self.as_ else path
@@ -196,6 +203,11 @@ class ShareFolder:
             raise UsageError(f"hold: it is for databases of games, not for {self.kind}")
         if self.mirror and KINDS[self.kind].has_games:
             raise UsageError(f"mirror: newer {self.kind} do not replace deleted ones: share them instead")
+        if self.commits and not self.mirror:
+            raise UsageError("commits: only a mirror has commits: add `mirror: true`")
+        for other in ("as_", "after", "sidecars", "complete", "fetch") if self.commits else ():
+            if getattr(self, other):
+                raise UsageError(f"commits: a commit sends the folder as it is: remove `{other.rstrip('_')}`")
         if self.as_ and KINDS[self.kind].live:
             raise UsageError(f"as: each file of {self.kind} needs a name of its own")
         if self.sidecars and (self.folders is True or KINDS[self.kind].live):

@@ -3,13 +3,17 @@
 Such a file travels with its save, and waits for nothing else. Its record only states the path that its text
 means. The pointers of `after:` state a content, and wait for that (`pointers.py`). The file names here are
 released behaviour, and frozen.
+
+A symlink to a folder can travel in the same way, under any name: its content is the path, and readers make a
+relative link. That is for a folder that its author cannot send as a copy, because other machines fill it too.
 """
 
-from posixpath import basename, dirname, join
+from posixpath import basename, dirname, join, relpath
 from typing import Final
 
 from ringgossip.content.metadata import check_artifact_name
-from ringgossip.content.record import Record
+from ringgossip.content.pointers import IS_SYMLINK
+from ringgossip.content.record import Record, Scalar
 
 NAMED_PATH: Final = "points_to"  # the metadata key
 _ENCODED_KEY: Final = NAMED_PATH.encode()
@@ -36,7 +40,21 @@ def named_path(record: Record) -> str:
     """Return the file or folder that a version names; empty if it names none."""
     if _ENCODED_KEY not in record.packed_metadata:  # Spares decoding the metadata of nearly all records.
         return ""
-    return str(record.metadata.get(NAMED_PATH, "")) if is_pointer_name(record.name) else ""
+    is_pointer = is_pointer_name(record.name) or IS_SYMLINK in record.metadata
+    return str(record.metadata.get(NAMED_PATH, "")) if is_pointer else ""
+
+
+def link_metadata(folder: str) -> dict[str, Scalar]:
+    """Return the metadata of a symlink to this folder of its mirror."""
+    return {NAMED_PATH: folder, IS_SYMLINK: True}
+
+
+def link_text(record: Record) -> str:
+    """Return what the symlink of a version contains; empty if it is none. It stays inside the folder."""
+    path = named_path(record)
+    if not path or record.kind != "models" or record.is_folder or IS_SYMLINK not in record.metadata:
+        return ""
+    return "" if check_artifact_name(path) else relpath(f"/{path}", f"/{dirname(record.name)}")
 
 
 def is_within(name: str, path: str) -> bool:

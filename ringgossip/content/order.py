@@ -80,3 +80,9 @@ def position(record: Record) -> Position:
     """Return the sort key that puts the newest name of a series last. It begins with Unix milliseconds."""
     life = record.life
     return position_at(life.position or life.saved_at or life.published_at, record.name)
+
+
+def folders_above(name: str) -> list[str]:
+    """Return them with their slashes, the outermost first."""
+    parts = name.removesuffix("/").split("/")[:-1]
+    return ["/".join(parts[:end]) + "/" for end in range(1, len(parts) + 1)]

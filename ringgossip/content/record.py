@@ -329,7 +329,7 @@ def dropped_protections(wanted: Life, signed: Life) -> list[str]:
     return losses
 
 
-@lru_cache(maxsize=256)  # Receiving and delivering one version asks for it six times.
+@lru_cache(maxsize=4096)  # Many rules go through the files of a save, and through those of the one before.
 def _life_of(body: bytes) -> Life:
     return _life(msgpack.unpackb(body, use_list=False, strict_map_key=False))
 

@@ -1,7 +1,7 @@
 """How records state what was saved together, and which versions therefore make whole saves.
 
-Weights load beside the optimizer state of another step without any error. Only the author can observe that
-two files belong together (`folders/mirror/saves.py`), so it states that once, in `Life.partners`:
+Weights load beside the optimizer state of another step without any error. Only the author knows that two
+files belong together (`folders/mirror/saves.py`, `folders/commits.py`), so it states that in `Life.partners`:
 
 - A version names the other files of its save.
 - The end of a deleted name names the files that replace it.
@@ -25,6 +25,10 @@ from typing import Final, NamedTuple
 
 from ringgossip.content.record import Record
 
+MAX_SAVE_FILES: Final = (
+    1000  # Nothing of a save is sent until all is hashed, or delivered until all is staged.
+)
+COMMITTED: Final = "committed"  # the metadata key of the files of a commit
 _ROOT_BYTES: Final = 4
 _PARTNER: Final = re.compile(rb"(.{%d})([^/]+)/" % _ROOT_BYTES, re.DOTALL)
 _MAX_BYTES: Final = 400  # A record has 1,000.
@@ -46,11 +50,24 @@ class SavedFile(NamedTuple):
         return cls(record.name, record.root, record.size)
 
 
-def pack_save(files: Sequence[SavedFile]) -> dict[str, bytes]:
-    """Return `Life.partners` for each file of one save."""
-    largest = _largest(files)
+def is_committed(record: Record) -> bool:
+    """Return whether a version's save was stated by its program, so that no reader may take a part of it."""
+    return COMMITTED.encode() in record.packed_metadata and record.metadata.get(COMMITTED) is True
+
+
+def pack_save(files: Sequence[SavedFile], earlier: Sequence[SavedFile] = ()) -> dict[str, bytes]:
+    """Return `Life.partners` for each file of one save.
+
+    Readers may have the `earlier` files of the save already, by records that name none of these. So no path
+    between `files` leads through them, and each of `files` names its share of them.
+    """
+    largest = _largest([*earlier, *files])
     following = [*files[1:], *files[:1]]
-    return {file.name: _pack(file.name, [after, *largest]) for file, after in zip(files, following)}
+    shares = (_largest(earlier[at :: len(files)]) for at in range(len(files)))
+    return {file.name: _pack(file.name, [*files[:1], *largest]) for file in earlier} | {
+        file.name: _pack(file.name, [after, *share, *largest])
+        for file, after, share in zip(files, following, shares)
+    }
 
 
 def pack_successors(name: str, files: Iterable[SavedFile]) -> bytes:
@@ -140,11 +157,17 @@ class WholeSaves:
         self,
         versions: Callable[[str], Sequence[Record] | None],
         partners: Callable[[Record], Partners] = partners_of,
+        has_outlived: Callable[[Record, str], bool] = lambda record, partner: False,
     ) -> None:
-        """`versions` returns those of a name, the latest first; None if nothing should wait for that name."""
+        """`versions` returns those of a name, the latest first; None if nothing should wait for that name.
+
+        `has_outlived` returns whether a version's partner has ended, and its name now stands for a new file.
+        """
+        self._has_outlived = has_outlived
         self._versions = versions
         self._partners = partners
         self._left: dict[str, list[Record] | None] = {}  # without the versions that are known to be ahead
+        self._stated: dict[Record, Partners] = {}
         self._dependants: dict[str, dict[str, None]] = {}
         self._unchecked: dict[str, None] = {}  # a stack of names
 
@@ -173,9 +196,12 @@ class WholeSaves:
         candidates = self._left[name]
         if not candidates:
             return
-        for partner, root in self._partners(candidates[0]).items():
+        if candidates[0] not in self._stated:
+            self._stated[candidates[0]] = self._partners(candidates[0])
+        for partner, root in self._stated[candidates[0]].items():
             self._dependants.setdefault(partner, {})[name] = None
-            if _is_ahead(candidates[0], root, self._candidates(partner)):
+            is_ahead = _is_ahead(candidates[0], root, self._candidates(partner))
+            if is_ahead and not self._has_outlived(candidates[0], partner):
                 del candidates[0]
                 for affected in (name, *self._dependants.pop(name, ())):
                     self._unchecked.pop(affected, None)  # It moves to the top, so that a failure ends early.

@@ -7,14 +7,14 @@ Each rank of a job saves to its own disk, so each author states only its own *sh
 - It is *joint* if two authors each have a file in it that the other lacks. Two trainers that use the same
   names only overwrite each other.
 - It is *partial* if it has fewer files of some pattern than the job's step before it. It stops being so if
-  the next step lacks those files too: then the job has become smaller.
+  the next step lacks those files too: then the job has become smaller. The user can also declare it whole.
 
 Authors, readers, holders and the bucket all ask this module. The answers depend only on the records, and on
 no timer, so the machines of a job agree on where to resume.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations, groupby
 from typing import Final, Protocol
@@ -28,6 +28,7 @@ from ringgossip.content.sidecars import is_bundle
 KIND: Final = (
     "models"  # The players of one generation fill a folder of data too, but need none of the others.
 )
+WHOLE_STEP: Final = "whole_step"  # the metadata key of that declaration, which later versions inherit
 SAME_STEP: Final = 600_000  # milliseconds within which all ranks of a job finish a step
 _TOO_SOON_TO_REACT: Final = 5_000  # milliseconds after a publication
 
@@ -169,6 +170,16 @@ class Steps:
                 return is_rotated and job.shape <= _shape(filter(has, [*step.files, *step.ended]))
         return not step.is_partial and all(map(has, step.saved))
 
+    def replacing(self, step: Step, successors: Sequence[Record]) -> list[Step]:
+        """Return the later steps with all files of one, beside it or beside its author's `successors`."""
+        needed = [step] * step.is_joint + [step.before] * step.lacks_files
+        series = self.like(step.folder).values()
+        # One seed of a sweep does not replace another.
+        own = (other for other in series if any(new.name.startswith(other.folder) for new in successors))
+        parents = {other.parent for other in (step, *own)}
+        later = [other for other in series if other.time > step.time and other.parent in parents]
+        return [other for other in later if all(other.has_all_of(old) for old in filter(None, needed))]
+
     def successor_of_ended(self, step: Step) -> Step | None:
         """Return the latest whole step of the job, if some files of this one have ended."""
         if not step.ended:
@@ -202,6 +213,11 @@ class Steps:
             time=min(((file.life.published_at, file.life.saved_at) for file in files), default=(0, 0)),
             is_joint=_is_joint(saved),
         )
+
+
+def is_declared_whole(record: Record) -> bool:
+    """Return whether the user has stated that a file's folder awaits no other machine."""
+    return WHOLE_STEP.encode() in record.packed_metadata and record.metadata.get(WHOLE_STEP) is True
 
 
 def numbered_folders(name: str) -> list[str]:
@@ -286,7 +302,8 @@ def _linked(steps: list[Step]) -> dict[str, Step]:
         before = step.before
         # One machine may have sent only step 3, and the other only step 4.
         is_of_a_job = before is not None and (before.is_joint or before.lacks_files)
-        step.is_partial = step.lacks_files = bool(before and is_of_a_job and not step.has_all_of(before))
+        is_thinner = bool(before and is_of_a_job and not step.has_all_of(before))
+        step.is_partial = step.lacks_files = is_thinner and not any(map(is_declared_whole, step.files))
         if before is not None and before.is_partial and step.has_all_of(before):
             assert before.before is not None
             before.is_partial = step.has_all_of(before.before)

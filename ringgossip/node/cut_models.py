@@ -45,6 +45,7 @@ class Expectation(NamedTuple):
     last_file: str = ""  # what completes a folder
     was_empty_before: bool = False  # An earlier save of its mirror has left such a file empty too.
     may_be_a_marker: bool = True  # Under `as:`, a marker would become a version of the model.
+    may_be_overridden: bool = False  # Our version has this file's time. With its content too, it passes.
 
 
 class _Contents(NamedTuple):

@@ -57,7 +57,7 @@ from ringgossip.storage.incoming.spares import SPARE_FROM
 from ringgossip.storage.store import ChunkMissing, Store
 from ringgossip.wire.messages import Busy, NoChunks, Page, Placed, Records
 
-_MAX_PAGE_READS = 16  # pending manifest page requests per peer
+_MAX_PAGE_READS = 256  # pending manifest pages per peer. A save of small files requests one for each.
 _MAX_BATCH = 256  # Most records, and most certificates, written in one index transaction.
 _MAX_INLINE_SIGNATURES = 2  # Up to this many signatures are verified inline; a thread would be no faster.
 _REHASHED_AT_ONCE = 1 << 25  # bytes per step; other jobs can use the thread between steps
@@ -256,10 +256,11 @@ class DiskEffects:
         if reading >= _MAX_PAGE_READS:
             self._perform([Send(peer, Busy(request, 1.0), LINK)])
             return
-        self._page_reads[peer] = reading + 1
+        count = max(1, len(effect.pages))
+        self._page_reads[peer] = reading + count
 
         def answer(effects: list[Effect]) -> None:
-            left = self._page_reads[peer] - 1
+            left = self._page_reads[peer] - count
             if left:
                 self._page_reads[peer] = left
             else:

@@ -76,6 +76,7 @@ class Peer:
 
         publishing = PublishingVerbs(engine, publisher, versions, shares)
         self.publish = publishing.publish
+        self.commit = publishing.commit
         self.publish_source = publishing.publish_source
         self.shared_as = publishing.shared_as
         self.rollback = publishing.rollback

@@ -15,22 +15,22 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.published.prepared import Prepared
 
 
-def with_named_path(prepared: Prepared, mirror: Path, known: Record | None) -> Prepared:
+def with_named_path(prepared: Prepared, mirror: Path, source: Path, known: Record | None) -> Prepared:
     """Add the statement to a mirror's file, if it is such a pointer. `known` is our last record. Blocks."""
     if not is_pointer_name(prepared.name) or prepared.size > MAX_POINTER_BYTES:
         return prepared
     if known is not None and known.root == prepared.root and (named_path(known) or known.life.partners):
         path = named_path(known)  # Other metadata would make a new version, which is of no save.
     else:
-        path = _read(mirror, prepared.name)
+        path = _read(mirror, prepared.name, source)
     return (
         replace(prepared, metadata=with_optional(prepared.metadata, NAMED_PATH, path)) if path else prepared
     )
 
 
-def _read(mirror: Path, name: str) -> str:
+def _read(mirror: Path, name: str, source: Path) -> str:
     # A file that has changed meanwhile is published again.
-    with suppress(ArtifactRefused, OSError), open_steady(mirror / name) as (file, _):
+    with suppress(ArtifactRefused, OSError), open_steady(source) as (file, _):
         text = os.fsdecode(file.read(MAX_POINTER_BYTES))
         return next((path for path in meanings(name, text) if exists(mirror / path)), "")
     return ""

@@ -5,7 +5,7 @@ message, which are most of the cost for tiny files. One failing file does not fa
 """
 
 import shlex
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -24,12 +24,13 @@ from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.content.saves import SavedFile
 from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
+from ringgossip.content.steps import WHOLE_STEP, is_declared_whole
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
-from ringgossip.folders.mirror.statements import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, Unfinished
+from ringgossip.folders.statements import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
-from ringgossip.node.cut_models import Expectation, check_save
+from ringgossip.node.cut_models import Expectation, Stump, check_save
 from ringgossip.node.engine import Engine
 from ringgossip.node.pointer_texts import with_named_path
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
@@ -71,6 +72,8 @@ class Publication:
     # Set if its batch is one save, of which all is signed or nothing: the files of it that have left before.
     earlier: Collection[str] | None = None
     left_at: float | None = None  # All files of a save get one time, also if they are in several batches.
+    is_committed: bool = False  # The program has stated its save, so even the same content gets a version.
+    prepared: Prepared | None = None  # the result of `check`
     # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
     # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
@@ -107,13 +110,13 @@ class Publisher:
                 await earlier.wait()
             jobs = one_by_one([partial(self._begin, each, held) for each in batch])
             ready = [place for place, job in enumerate(jobs) if not isinstance(job, Exception)]
-            read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self._discard)
+            read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self.discard)
             found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
             prepared = {place: one for place, one in found.items() if isinstance(one, Prepared)}
             await self._wait_for_predecessors(batch, read)
             is_save = batch[0].earlier is not None
             if is_save and len(prepared) < len(batch):
-                self._discard(read)
+                self.discard(read)
                 found |= dict.fromkeys(prepared, Unfinished("another file of its save cannot be published"))
                 return list(found.values())
             stated = self._statements(batch, list(prepared.values()))
@@ -126,13 +129,26 @@ class Publisher:
                 found[place] = self._outcome(prepared[place], answer)
             return list(found.values())
 
+    async def check(
+        self, batch: Sequence[Publication], readers: Workers, ending: Container[str]
+    ) -> list[Prepared | Exception]:
+        """Read files as `publish` does, but sign nothing. The names in `ending` conflict with none of them.
+
+        Pass each result on as `Publication.prepared`, or `discard` it.
+        """
+        with ExitStack() as held:
+            for earlier in held.enter_context(self._queue_for([(what.kind, what.name) for what in batch])):
+                await earlier.wait()
+            jobs = [self._begin(what, held, ending) for what in batch]
+            return await readers.call(partial(one_by_one, jobs), self.discard)
+
     async def _wait_for_predecessors(self, batch: Sequence[Publication], read: Sequence[object]) -> None:
         try:
             for each in batch:
                 if each.after is not None:
                     await each.after.wait()
         except BaseException:
-            self._discard(read)
+            self.discard(read)
             raise
         # Release the next publications now. The order holds, because the caller signs this batch before any
         # other task runs.
@@ -240,7 +256,9 @@ class Publisher:
         record = core.query.record(ArtifactKey(kind, core.name, name))
         return record is not None and not core.query.unlisted(record)
 
-    def _begin(self, what: Publication, held: ExitStack) -> Callable[[], Prepared]:
+    def _begin(
+        self, what: Publication, held: ExitStack, ending: Container[str] = ()
+    ) -> Callable[[], Prepared]:
         """Claim the name until `held` closes, and return the blocking work to run in a thread."""
         core = self._engine.core
         key = ArtifactKey(what.kind, core.name, require_artifact_name(what.name))
@@ -250,7 +268,10 @@ class Publisher:
                 "switch `collect:` on where it is wanted"
             )
         if not self._is_listed(key.kind, key.name):  # Only a new or revived name can introduce a conflict.
-            held.enter_context(self._names.claim(what.kind, what.name))
+            held.enter_context(self._names.claim(what.kind, what.name, ending))
+        if what.reading.link_to and not core.query.all_members_take_symlinks():
+            reason = "it links to a step of several machines, which needs 0.8.0 on all members: upgrade them"
+            raise Postponed(f"{what.source} was not published: {reason}", reason)
         before = core.query.visible(key)
         recycle = before is not None and not core.query.is_pulled(before.root)
         may_be_empty = core.query.all_members_take_empty_models()
@@ -261,6 +282,8 @@ class Publisher:
         self, what: Publication, known: Record | None, recycle: bool, may_be_empty: bool, has_any_name: bool
     ) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
+        if what.prepared is not None:
+            return what.prepared
         if what.is_temporary:
             return store.take_over(kind, what.source, name, what.metadata)
         before = store.source_of(kind, name)
@@ -274,9 +297,7 @@ class Publisher:
         if kind == "games" and not has_any_name and store.is_misnamed(readable, name):
             reason = "its suffix does not show its format, which some members refuse: upgrade them to 0.7.0"
             raise Postponed(f"{what.source} was not published: {reason}", reason)
-        parts, file_names = (b"", b"") if what.expected is None else check_save(what.source, what.expected)
-        how = what.progress, what.inside, recycle, what.reading
-        prepared = store.prepare(kind, what.source, name, what.metadata, *how)
+        prepared = self._read(what, known, recycle)
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
             # The next save has overtaken this one. A refusal would let the other files leave without it.
@@ -288,14 +309,35 @@ class Publisher:
             raise Postponed(f"{what.source} was not published: {reason}", reason)
         for share in self._engine.config.share:
             if share.mirrors_models and share.kind == kind and what.source == share.folder / name:
-                prepared = with_named_path(prepared, share.folder, known)
-        return replace(prepared, parts=parts, file_names=file_names) if parts else prepared
+                prepared = with_named_path(prepared, share.folder, readable, known)
+        if known is not None and not known.withdrawn and is_declared_whole(known):
+            prepared = replace(prepared, metadata={WHOLE_STEP: True, **prepared.metadata})
+        return prepared
+
+    def _read(self, what: Publication, known: Record | None, recycle: bool) -> Prepared:
+        """Prepare a source, unless it is a stump that the user has not published."""
+        store = self._engine.store
+        how = what.progress, what.inside, recycle, what.reading
+        prepare = partial(store.prepare, what.kind, what.source, what.name, what.metadata, *how)
+        if what.expected is None:
+            return prepare()
+        try:
+            parts, file_names = check_save(Path(what.reading.moved_to or what.source), what.expected)
+        except Stump:
+            if known is None or not what.expected.may_be_overridden:
+                raise
+            prepared = prepare()
+            if prepared.root == known.root:
+                return prepared
+            store.discard(prepared)
+            raise
+        return replace(prepare(), parts=parts, file_names=file_names)
 
     def _takeover_remedy(self, what: Publication, before: str) -> str:
         """Return what the user must do before a name gets a new source; "" if nothing."""
         if what.replace:
             return ""
-        if what.inside is None:
+        if what.inside is None and not what.is_committed:
             return "use another name, or pass --replace"
         for share in self._engine.config.share:
             if share.kind == what.kind and Path(before).is_relative_to(share.folder):
@@ -304,7 +346,7 @@ class Publisher:
                     return "both are shared, so rename one of them"
         # The next run has a folder of its own, or the folder has moved.
         with suppress(OSError):
-            if Path(before).stat().st_mtime_ns > what.source.stat().st_mtime_ns:
+            if not what.is_committed and Path(before).stat().st_mtime_ns > what.source.stat().st_mtime_ns:
                 return "that file is newer; touch this one to replace it"
         return ""
 
@@ -320,6 +362,8 @@ class Publisher:
             file.name for file in from_before if statements.may_be_older(file.name, file.modified_ns)
         }
         saved = [SavedFile(file.name, file.root, file.size) for file in files]
+        if first.is_committed:
+            return statements.of_commit(saved, first.earlier or ())
         return statements.of(saved, first.earlier or (), may_be_older)
 
     def _sign(
@@ -348,7 +392,7 @@ class Publisher:
         draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
         draft = replace(draft, scanned=what.inside is not None and not what.revive, deletion=one.deletion)
         draft = replace(draft, is_undated=what.is_undated, follows_ns=what.follows_ns)
-        draft = replace(draft, has_runs=one.kind == "models")
+        draft = replace(draft, has_runs=one.kind == "models", forced=what.is_committed)
         return self._engine.core.publish(draft, now)
 
     async def _ask(
@@ -365,7 +409,7 @@ class Publisher:
             if len(answers) == len(questions):
                 answered.set()
             if isinstance(answer, PublishRefused) or answer.unchanged:
-                self._discard([questions[place][1]])
+                self.discard([questions[place][1]])
 
         with engine.together():
             for place, (question, _) in enumerate(questions):
@@ -388,7 +432,7 @@ class Publisher:
         self._names.add(prepared.kind, prepared.name)
         return answer, prepared
 
-    def _discard(self, found: Sequence[object]) -> None:
+    def discard(self, found: Sequence[object]) -> None:
         """Delete prepared content that will not be signed: a snapshot may be as large as its database."""
         for one in found:
             if isinstance(one, Prepared):
@@ -428,12 +472,12 @@ class OwnNames:
             self._claimed[kind, name] = True
 
     @contextmanager
-    def claim(self, kind: str, name: str) -> Iterator[None]:
+    def claim(self, kind: str, name: str, ending: Container[str] = ()) -> Iterator[None]:
         """Reserve `name` during the block, so that no conflicting name can be published.
 
         Raises `OperationFailed` if a conflicting name was published or is being published.
         """
-        rivals = list(self.rivals(kind, name))
+        rivals = [other for other in self.rivals(kind, name) if other not in ending]
         if twin := next((other for other in rivals if not _is_nested(name, other)), None):
             raise OperationFailed(
                 f"{kind} {name} conflicts with {twin} on disks that ignore case: use another name"

@@ -37,7 +37,7 @@ class UnsentData:
     def _changes(self) -> Iterator[_Change]:
         for key, since in self._query.unsent().items():
             yield _Change(since, key.kind, key.name, None)
-        for folder in self._shares.folders():
+        for folder in self._shares.observed():
             for name, since in folder.settling.changes():
                 yield _Change(since, folder.share.kind, name, folder)
 

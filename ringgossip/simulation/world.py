@@ -23,6 +23,7 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar, unpack_record
+from ringgossip.content.saves import COMMITTED
 from ringgossip.errors import UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address
 from ringgossip.identity.certificate import NodeCertificate
@@ -454,8 +455,8 @@ class World:
         assert node.core is not None, f"{node.name} does not run"
         key, boot = ArtifactKey(kind, node.name, name), self.kernel.boot(index)
         self.publications[draft.ticket] = Publication(index, key, manifest, self.now, boot, draft.revive)
-        # Games are snapshotted into the store; models and arrays are served from the user's own file.
-        of_user = not KINDS[kind].live
+        # Games and commits are copied into the store; other files are served from the user's own file.
+        of_user = not (KINDS[kind].live or COMMITTED in draft.metadata)
         path = USER_FOLDER + name if of_user else f"replicas/{kind}/{node.name}/{name}"
         node.disk.stage(manifest, path, of_user)
         if of_user:

@@ -61,6 +61,7 @@ from ringgossip.storage.index.archive import StoredArchive
 from ringgossip.storage.index.connection import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.layout import Layout, Space
 from ringgossip.storage.published.expanding import Expander
+from ringgossip.storage.published.moving import move_source, release_sources
 from ringgossip.storage.published.prepared import Prepared, Progress
 from ringgossip.storage.published.publishing import Publishing
 from ringgossip.storage.published.sources import Sources, is_given_up
@@ -178,6 +179,9 @@ class Store:
         self.written_databases = self._holdings.damage.written_databases
         self.listing = self._holdings.copies.listing
         self.deleted_sources = self._sources.sweep
+        self.move_source = partial(move_source, self._holdings, self._sources)
+        self.release_sources = partial(release_sources, self._holdings)
+        self.room = self._space.room
         self.set_tight = self._holdings.files.set_tight
         self.note_shared = self._holdings.files.note_shared
         self.may_adopt = self._strays.may_have

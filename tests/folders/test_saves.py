@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.folders.mirror.save import MAX_TOGETHER
+from ringgossip.content.saves import MAX_SAVE_FILES
 from tests.folders.scripted_mirror import ScriptedMirror
 
 PAIR = "a b 8 [a b] "
@@ -72,7 +72,9 @@ def test_heartbeat_holds_up_no_save_and_still_travels():
     assert mirror.left.count(["beat"]) >= 3
 
 
-@pytest.mark.parametrize(("count", "batches"), [(MAX_TOGETHER, 1), (MAX_TOGETHER + 1, MAX_TOGETHER + 1)])
+@pytest.mark.parametrize(
+    ("count", "batches"), [(MAX_SAVE_FILES, 1), (MAX_SAVE_FILES + 1, MAX_SAVE_FILES + 1)]
+)
 def test_save_beyond_the_limit_travels_file_by_file(count, batches):
     mirror = ScriptedMirror()
     mirror.play(" ".join(f"part{number}" for number in range(count)) + " 6")

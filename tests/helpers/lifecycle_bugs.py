@@ -13,7 +13,7 @@ import pytest
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.cutoffs import Cutoffs
-from ringgossip.folders.mirror import statements
+from ringgossip.folders import statements
 from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.catalog import authorship, delivered, retention_rules
 from ringgossip.protocol.catalog.authorship import Authorship

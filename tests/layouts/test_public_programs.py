@@ -18,9 +18,10 @@ SAVES = 5
 PLAYER = {"deliver": [MODELS]}
 
 
+@pytest.mark.parametrize("commits", [False, True])
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_reader_converges_is_never_torn_and_survives_a_kill(tmp_path, name):
-    @on(a={"share": [MODELS | {"mirror": True}]}, b=PLAYER, c=PLAYER)
+def test_reader_converges_is_never_torn_and_survives_a_kill(tmp_path, name, commits):
+    @on(a={"share": [MODELS | {"mirror": True, "commits": commits}]}, b=PLAYER, c=PLAYER)
     async def story(start: Start, a, b, c) -> None:
         await c.stop(cleanly=True)
         writer = Writer(a.work / "models", LAYOUTS[name], SEED)
@@ -43,19 +44,23 @@ def test_reader_converges_is_never_torn_and_survives_a_kill(tmp_path, name):
             for n in range(SAVES + 1):
                 await trio.sleep(writer.random.uniform(8, 10) if n > 1 else 2 * n)
                 await writer.save(n)
+                if commits:
+                    await a.peer.commit(a.work / "models")
             with trio.move_on_after(30):
                 while seen(b).files != seen(a).files:
                     await trio.sleep(0.5)
             assert seen(b).files.keys() == seen(a).files.keys() and seen(b).files == seen(a).files
+            committed = seen(a).files
             await trio.sleep(6)
             await writer.save(SAVES + 1, is_killed=True)
             training.cancel_scope.cancel()
-        await trio.sleep(15)
+        await trio.sleep(70)  # longer than a mirror holds a save that lacks a usual file
         await a.stop()
         await start(c)
         await trio.sleep(20)
         assert all(isinstance(writer.resumes(seen(player)), int) for player in (b, c)), [
             writer.resumes(seen(player)) for player in (b, c)
         ]
+        assert not commits or seen(b).files == seen(c).files == committed
 
     story(tmp_path)

@@ -22,7 +22,7 @@ from ringgossip.identity.certificate import Grant
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, make_token
 from ringgossip.node.joining import Joining
-from ringgossip.node.sharing.watcher import flush_all
+from ringgossip.node.sharing.shares import flush_all
 from ringgossip.service.host import open_peer
 
 

@@ -159,7 +159,7 @@ async def test_save_beyond_the_limit_arrives_and_is_replaced_only_by_as_many_fil
     first, thin, last = (
         [f"step-{step}/part-{at}" for at in range(count)] for step, count in enumerate((9, 7, 9))
     )
-    with patch("ringgossip.folders.mirror.save.MAX_TOGETHER", 4):
+    with patch("ringgossip.folders.mirror.save.MAX_SAVE_FILES", 4):
         await run.save(*first)
         await run.save(*thin, delete="step-0")
         assert files(run) == {*first, *thin}

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from ringgossip.errors import OperationFailed
-from ringgossip.folders.mirror.statements import SaveStatements
+from ringgossip.folders.statements import SaveStatements
 from ringgossip.node import cut_models
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import parse_entry

@@ -41,6 +41,7 @@ SITUATIONS = (
     *(f"connected {how}" for how in READERS),
     *(f"read {what}" for what in (".db", ".jsonl", ".log", ".pth", ".sha256", "latest", "a folder")),
     *(f"{command} vouched" for command in ("drain", "stop", "offload", "pin", "clear", "extraction")),
+    "committed",
     "read .bin",
     "read latest_tag",
     "lost trainer's checkpoint ended",

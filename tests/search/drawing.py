@@ -1,7 +1,7 @@
 """Draw a story for real peers: one of the simulator's stories, with programs and departures added.
 
 Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`runs.py`). Those four
-and two others run `start` and `join`, with default settings.
+and two others run `start` and `join`, with default settings. In one, a trainer commits (`commits.py`).
 """
 
 import json
@@ -13,6 +13,7 @@ from random import Random
 
 from ringgossip.simulation.explore import drawing as simulator
 from ringgossip.simulation.explore.drawing import LOG, MODEL, POINTER, SERIES, Data
+from tests.search.commits import draw_commits
 from tests.search.fleets import draw_fleet
 from tests.search.programs import CHECKPOINT, REPORT, SIDECAR, WAYS
 from tests.search.runs import draw_run, with_commands
@@ -171,6 +172,8 @@ def draw(seed: int) -> Data:
 def _draw(seed: int) -> Data:
     if seed % 10 in (1, 4, 6, 8):
         return draw_fleet(seed)
+    if seed % 10 == 7:
+        return draw_commits(seed)
     if seed % 10 in (0, 5):
         return draw_run(seed, has_defaults=seed % 2 == 0)
     # Use the Trainer's names: the simulator's `step-3` and `step-3.1` become checkpoints 30 and 31.

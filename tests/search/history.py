@@ -70,6 +70,9 @@ class History:
         self.deleted_at: dict[str, float] = {}  # by name
         self.killed_at: list[float] = []  # the saves that did not finish
         self.stopped_at: dict[str, float] = {}  # by node; infinite while its peer runs
+        self.commits: list[dict[str, bytes]] = [{}]  # the trainer's folder at each call of `commit`
+        self.last_returned = 0  # the last of them that has succeeded
+        self.unnoticed: set[str] = set()  # deleted before a start, and after the last such commit
         self.findings: list[Finding] = []
         self.reached: Counter[str] = Counter()
 

@@ -190,6 +190,11 @@ class Machine:
                     }
                     present = {path.name for path in (self.work / "models").iterdir()}
                     self._history.missed_at_a_start |= listed - present
+                    if self.is_mirror:
+                        recent = set().union(*self._history.commits[self._history.last_returned :])
+                        self._history.unnoticed |= {
+                            name for name in recent if not (self.work / "models" / name).exists()
+                        }
                     self.opened(peer)
                     task_status.started()
                     async with peer.listen(opening=True) as events:

@@ -18,6 +18,7 @@ from ringgossip.identity.authority import create_cluster
 from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
 from tests.search.commands import MACHINES
+from tests.search.commits import CommitOracle
 from tests.search.disks import SmallDisks
 from tests.search.extracts import DeletedGames, Extractions, UnsentGames
 from tests.search.files import MEMORY
@@ -77,7 +78,8 @@ class Play(logging.Handler):
                 for settings in self.story["peers"]
             ]
             self._machines = {machine.name: machine for machine in machines}
-            self._oracle = Oracle(machines, self._bucket, self.history)
+            has_commits = any("commit" in step for step in self.story["workload"])
+            self._oracle = (CommitOracle if has_commits else Oracle)(machines, self._bucket, self.history)
             self._checkpoints = LastCheckpoints(machines, self.history)
             self._unsent_games = UnsentGames(self.history)
             self._deleted_games = DeletedGames(self.history)

@@ -47,7 +47,7 @@ def _has_work(machine: Machine) -> bool:
 
 def _has_undecided_files(machine: Machine) -> bool:
     """Return whether a shared file awaits its publication, or a deleted one is still listed."""
-    for folder in machine.peer.monitor._shares.folders():
+    for folder in machine.peer.monitor._shares.observed():
         if any(folder.settling.changes()) or folder.settling.unfinished:
             return True
         if folder.share.mirror and folder._names.mirror.may_hold_space:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import trio
 
@@ -18,6 +19,7 @@ from ringgossip.node.peer import Peer
 from ringgossip.results import Artifact
 from ringgossip.simulation.explore.drawing import Data
 from tests.search.commands import JoinedMachine
+from tests.search.commits import state_of
 from tests.search.databases import read_games
 from tests.search.disks import SmallDisks
 from tests.search.files import JOURNALS, files_in, labels_in, labels_in_bucket, number
@@ -144,6 +146,30 @@ class Steps:
 
     def _others(self, machine: Machine) -> list[Path]:
         return [one.data / "replicas" for one in self._machines.values() if one is not machine]
+
+    @_program
+    async def commit(self, machine: Machine, keys: Data) -> None:
+        """Write and delete files, and commit them unless the program is `killed`."""
+        top, history, ended = machine.work / "models", self._history, trio.Event()
+        for name, size in keys["sizes"].items():
+            (top / name).parent.mkdir(exist_ok=True)
+            (top / name).write_bytes(f"{keys['at']}\n".encode() + Random(f"{name} {keys}").randbytes(size))
+            touch(top / name)
+        for name in keys["delete"]:
+            remove(top / name)
+
+        async def call(peer: Peer) -> None:
+            history.commits.append(state_of(top))
+            try:
+                await peer.commit(top)
+                history.last_returned = len(history.commits) - 1
+                self._reached["committed"] += 1
+            finally:
+                ended.set()
+
+        if machine.peer is not None and not keys.get("killed"):
+            machine.command(call)
+            await ended.wait()
 
     @_program
     async def save(self, machine: Machine, keys: Data) -> None:
@@ -578,6 +604,11 @@ class Steps:
         self._reached["disk work dropped"] += machine.jobs.queued
         await machine.stop()
         await self._start(machine, keys)
+
+    @_operation
+    async def vanish(self, machine: Machine, keys: Data) -> None:
+        """Lose a machine without a warning or a successor."""
+        await machine.stop()
 
     @_operation
     async def restart(self, machine: Machine, keys: Data) -> None:

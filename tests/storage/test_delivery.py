@@ -34,7 +34,7 @@ from ringgossip.storage.delivery.order import (
     Unsettled,
     is_independent,
 )
-from ringgossip.storage.delivery.staging import LANES, Staging
+from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.files import group_sync
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.folders import FolderFiles, list_folder
@@ -611,7 +611,7 @@ def test_folder_that_hands_down_its_group_stages_inside(site: Site) -> None:
     site.folder.mkdir()
     site.folder.chmod(0o2775)
     site.deliver({"a": b"1"})
-    assert site.files._staging.lanes[0].new.parent == site.folder
+    assert site.files._staging.lane(0).new.parent == site.folder
 
 
 @pytest.mark.parametrize("published", [{}, {"__pycache__/old.pyc": b"x"}])
@@ -719,13 +719,13 @@ def test_batch_is_synced_then_committed_once_then_placed_then_synced(site: Site,
     note(group_sync, "sync_file_system", lambda _: "sync all")
     note(site.files.ledger, "_write", lambda _, rows, durable: f"commit {len(rows)} {durable}")
     note(batch, "swap_in", lambda *_: "place")
-    orders = [site.order(b"%d" % number, path=f"run/{number}.pth") for number in range(LANES)]
-    assert site.files.deliver_all(orders) == [True] * LANES
-    syncs = ["sync all"] if is_local else ["sync copy"] * LANES
+    orders = [site.order(b"%d" % number, path=f"run/{number}.pth") for number in range(64)]
+    assert site.files.deliver_all(orders) == [True] * 64
+    syncs = ["sync all"] if is_local else ["sync copy"] * 64
     # Both the new folder `run` and its parent have a new entry.
-    ending = [*["place"] * LANES, "sync folder", "sync folder", f"commit {LANES} False"]
-    assert steps[-len(syncs) - 1 - len(ending) :] == [*syncs, f"commit {LANES} True", *ending]
-    assert site.tree() == {f"run/{number}.pth": b"%d" % number for number in range(LANES)}
+    ending = [*["place"] * 64, "sync folder", "sync folder", "commit 64 False"]
+    assert steps[-len(syncs) - 1 - len(ending) :] == [*syncs, "commit 64 True", *ending]
+    assert site.tree() == {f"run/{number}.pth": b"%d" % number for number in range(64)}
 
 
 def test_failures_in_a_batch_affect_only_their_own_paths(site: Site, monkeypatch) -> None:
@@ -838,11 +838,11 @@ def test_staging_moves_inside_when_a_remade_folder_is_on_another_mount(tmp_path:
 
     staging = Staging(tmp_path / "out", tmp_path / "ledger.db", "node")
     staging.prepare()
-    assert staging.lanes[0].new.parent == tmp_path
+    assert staging.lane(0).new.parent == tmp_path
     (tmp_path / "out").rename(tmp_path / "moved")
     monkeypatch.setattr(Path, "rename", refuse)
     staging.prepare()
-    assert staging.lanes[0].new.parent == tmp_path / "out"
+    assert staging.lane(0).new.parent == tmp_path / "out"
 
 
 def test_rule_keeps_its_start_across_restarts_until_it_is_removed(tmp_path: Path) -> None:

@@ -11,7 +11,8 @@ removed during the batch, and delivered after it.
 The files that other machines have saved into the same step go in that batch too (`steps.py`). No
 timer releases a step that lacks some of them: the next one does.
 
-No other rule may block a folder indefinitely. So a file goes ahead of its partners, with a warning, if
+A commit is delivered whole or not at all. An observed save is a guess, which must not block a folder
+indefinitely. So one of its files goes ahead of its partners, with a warning, if
 
 - the folder has nothing like it, and the cluster has no whole save;
 - its author is alive, and for a minute has not published a partner, or has none to go with a new name;
@@ -19,7 +20,6 @@ No other rule may block a folder indefinitely. So a file goes ahead of its partn
 - its partners have failed to keep up for several saves and minutes, as on a slow link.
 """
 
-from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import is_committed
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.content.steps import numbered_folders
@@ -41,7 +42,6 @@ _BEHIND_SECONDS: Final = 10.0  # until `status` says that a folder is behind
 _MAX_LAG: Final = 600.0  # seconds for which a file waits while later saves arrive
 _AHEAD: Final = "is of a later save than other files of its folder"
 _MAX_CHECKED: Final = 250
-_MAX_SWAP: Final = 64  # A driver changes no more files in one batch.
 
 
 class Swap(NamedTuple):
@@ -80,7 +80,7 @@ class SaveDeliveries:
         self._steps = FolderSteps(folder)
         self._by_step: dict[str, dict[Slot, None]] = {}  # the slots that wait for other machines' files there
         self._by_author: dict[tuple[str, str], FolderVersions] = {}
-        self._due: dict[Slot, deque[tuple[Slot, Record]]] = {}  # for each file of a whole save, all of them
+        self._due: dict[Slot, tuple[Slot, ...]] = {}  # for each file of a whole save, all of them
         self._waiting: dict[Slot, _Waiting] = {}
         self._dependants: dict[Slot, dict[Slot, None]] = {}  # the slots that wait for each
         self._searches: dict[Slot, _Search] = {}
@@ -113,7 +113,7 @@ class SaveDeliveries:
             return False
         if self._has_its_author(newest, now) or self._of_earlier_trainer(slot, newest, now):
             return False
-        return self._has_alternative(slot, newest, now)
+        return is_committed(newest) or self._has_alternative(slot, newest, now)
 
     def is_of_a_save(self, record: Record, now: float) -> bool:
         """Return whether a version has partners, and was not saved by this node's own program."""
@@ -196,7 +196,7 @@ class SaveDeliveries:
             record = (
                 earlier if self._query.holds(earlier) and theirs.has_partners(earlier, theirs.here) else None
             )
-        elif (
+        elif not is_committed(newest) and (
             self._gives_up(slot, newest, waited, now)
             if is_torn
             else self._is_far_behind(slot, newest, waited)
@@ -242,19 +242,14 @@ class SaveDeliveries:
         if slot not in self._due:
             save = sorted(self._with_other_shares(record, versions), key=lambda file: file.life.modified_ns)
             files = ((versions.slot(file.name), file) for file in save if not _follows_the_batch(file))
-            due = deque((other, file) for other, file in files if other and versions.lacks(other, file))
-            self._due |= dict.fromkeys((slot, *(other for other, _ in due)), due)
-            for other, _ in due if len(due) > _MAX_SWAP else ():
-                self._folder.schedule(other)
-        due = self._due[slot]
-        while due and not versions.lacks(*due[0]):
-            due.popleft()
+            due = tuple(other for other, file in files if other and versions.lacks(other, file))
+            self._due |= dict.fromkeys((slot, *due), due)
         of_index = None if index is None else versions.slot(index)
         replaces_shard = (
             of_index is not None and versions.is_delivered(of_index) and versions.is_delivered(slot)
         )
         return Swap(
-            tuple(other for other, _ in islice(due, _MAX_SWAP)),
+            self._due[slot],
             of_index.path if of_index is not None and replaces_shard else "",
         )
 
@@ -349,8 +344,8 @@ class SaveDeliveries:
 
 
 def _follows_the_batch(record: Record) -> bool:
-    """An index is away meanwhile, and a checksum file is placed as the sidecar of its model."""
-    return record.name.endswith((*INDEXES, *CHECKSUMS))
+    """An index is away meanwhile, and an observed checksum file is placed as the sidecar of its model."""
+    return record.name.endswith(INDEXES if is_committed(record) else (*INDEXES, *CHECKSUMS))
 
 
 def _shards_of(index: Record) -> list[str]:

@@ -6,7 +6,7 @@ from itertools import filterfalse
 
 from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import Partners, WholeSaves, partners_of
+from ringgossip.content.saves import Partners, WholeSaves, is_committed, partners_of
 from ringgossip.content.shards import index_of, partners_by_index
 from ringgossip.folders.delivery.steps import Folder, FolderSteps, Obstacle
 from ringgossip.protocol.catalog.choice import Slot
@@ -22,6 +22,7 @@ class FolderVersions:
         self._query = folder.query
         self._like = ArtifactKey(kind, origin, "")
         self._now = now
+        self._slots: dict[str, Slot | None] = {}
 
     @cached_property
     def here(self) -> WholeSaves:
@@ -50,7 +51,9 @@ class FolderVersions:
 
     def slot(self, name: str) -> Slot | None:
         """Return where a file of this author is delivered; None if no rule matches it."""
-        return self._folder.expected_slot(self._like._replace(name=name))
+        if name not in self._slots:
+            self._slots[name] = self._folder.expected_slot(self._like._replace(name=name))
+        return self._slots[name]
 
     def partners(self, record: Record) -> Partners:
         """Return the files that a version waits for."""
@@ -116,7 +119,15 @@ class FolderVersions:
             )
             return {} if is_in_place else self.partners(record)
 
-        return WholeSaves(of_name, partners)
+        return WholeSaves(of_name, partners, self._has_outlived)
+
+    def _has_outlived(self, record: Record, partner: str) -> bool:
+        """`best.pt` was deleted, and is back in a commit that is lost. That must not withhold older files."""
+        newest = self._query.record(self._like._replace(name=partner))
+        if newest is None or record.withdrawn or not is_committed(record):
+            return False
+        has_returned = 1 < newest.sequence == newest.life.since + 1
+        return has_returned and newest.life.published_at > record.life.published_at
 
     def _by_this_author(self, name: str) -> list[Record]:
         return self._obtainable(Slot(self._like.kind, self._like.origin, name))

@@ -6,6 +6,7 @@ or a lost trainer, so its absence says nothing. Pinned and offloaded names are n
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import filterfalse
 from typing import Final
 
@@ -13,6 +14,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import Record, publication_of
+from ringgossip.folders.endings import is_abandoned, is_protected
 from ringgossip.folders.mirror.replacing import Verdict
 from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.sharing.settling import Settling
@@ -54,6 +56,8 @@ class Absences:
         self._share = share
         self._core = core
         self._query = core.query
+        self._is_protected = partial(is_protected, core.query)
+        self._is_abandoned = partial(is_abandoned, core.query)
         self._is_on = not share.as_ and (share.mirror or share.kind == "models")
         self.known: dict[str, None] = {}  # names that were in the folder, and are not known to be deleted
         self.deleted: dict[str, Deletion] = {}
@@ -142,13 +146,6 @@ class Absences:
                 found.append(record)
         return found
 
-    def _is_abandoned(self, record: Record, now: float) -> bool:
-        """Return whether we may publish a name, and no living author lists it."""
-        named = self._query.named(record.kind, record.name)
-        authors = (rival.origin for rival in named if not self._query.unlisted(rival))
-        is_in_use = any(self._query.is_living(author, now) for author in authors)
-        return not is_in_use and self._query.may_publish(record.kind, record.name)
-
     def expirable(self, now: float) -> list[Record]:
         """Return what the command `expire` ends: what the folder lacks, of ours and of lost trainers."""
         orphans = [record for record in self.orphans() if self._is_abandoned(record, now)]
@@ -193,7 +190,3 @@ class Absences:
 
     def _all_deleted(self) -> list[Record]:
         return list(filterfalse(self._is_protected, filter(None, map(self._deleted_version, self.deleted))))
-
-    def _is_protected(self, record: Record) -> bool:
-        life = record.life
-        return life.pinned or life.offloaded or life.is_exempt or self._query.is_pinned(record.key)

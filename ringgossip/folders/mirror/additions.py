@@ -7,7 +7,7 @@ A later version does not make a name later: an evaluator's results in `checkpoin
 from collections.abc import Collection
 from typing import Final
 
-from ringgossip.content.order import pattern_of, position
+from ringgossip.content.order import folders_above, pattern_of, position
 from ringgossip.content.record import Record
 
 _CONTINUES: Final = 60_000  # milliseconds for which a folder is new
@@ -51,12 +51,6 @@ class Additions:
             folder for folder in reversed(folders_above(name)) if self._folders[folder] < self.times[name]
         )
         return next(older, "")
-
-
-def folders_above(name: str) -> list[str]:
-    """Return them with their slashes, the outermost first."""
-    parts = name.removesuffix("/").split("/")[:-1]
-    return ["/".join(parts[:end]) + "/" for end in range(1, len(parts) + 1)]
 
 
 def _pattern_in_folder(name: str) -> tuple[str, str]:

@@ -40,7 +40,7 @@ class Holds:
     def reasons(self, now: float) -> dict[str, str]:
         """Return name -> reason, for `status`."""
         return {
-            name: f"it was saved with {cut}, which is cut; to send it anyway, publish it"
+            name: f"it was saved with {cut}, which is cut"
             for name, cut in self._unsent.held.items()
             if self._changes.has_settled(cut, now)  # Until then its writer may go on.
         }

@@ -48,15 +48,9 @@ def with_other_machines(
     step of a job that has become smaller stays with the last full one: it is what shows new readers that the
     steps after it are complete.
     """
-    needed = [step] * step.is_joint + [step.before] * step.lacks_files
     if verdict.standing > Standing.SUCCESSOR_UNSENT and not {*verdict.records} <= {*step.saved}:
         return verdict
-    series = steps.like(step.folder).values()
-    # One seed of a sweep does not replace another.
-    own = (other for other in series if any(new.name.startswith(other.folder) for new in verdict.successors))
-    parents = {other.parent for other in (step, *own)}
-    later = [other for other in series if other.time > step.time and other.parent in parents]
-    full = [other for other in later if all(other.has_all_of(old) for old in filter(None, needed))]
+    full = steps.replacing(step, verdict.successors)
     if not any(is_in_folder(file) for other in full for file in other.saved):
         return verdict._replace(standing=Standing.NO_SUCCESSOR)
     share = [file for file in full[0].saved if file.origin == verdict.records[0].origin] or full[0].saved

@@ -18,15 +18,14 @@ also end an older best checkpoint.
 import math
 from collections.abc import Callable, Collection, Mapping
 from itertools import filterfalse
-from posixpath import dirname, join
 from typing import Final, NamedTuple
 
 from ringgossip.config import ShareFolder
-from ringgossip.content.order import mirror_series
-from ringgossip.content.record import ArtifactKey, Life, Record, series_id
-from ringgossip.content.saves import MAX_NAMED, SavedFile, pack_successors
+from ringgossip.content.order import folders_above, mirror_series
+from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.saves import MAX_NAMED
+from ringgossip.folders.endings import Replaced, end_of
 from ringgossip.folders.mirror.absences import Absences
-from ringgossip.folders.mirror.additions import folders_above
 from ringgossip.folders.mirror.judging import Judge
 from ringgossip.folders.mirror.mirror_report import NAMED, NOT_OURS, REASONS, MirrorReport
 from ringgossip.folders.mirror.own_copies import OwnCopies, lacks_room_for_a_save
@@ -166,17 +165,8 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
 
 
 def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:
-    """Holders keep the last deleted save of each series for `rollback` (`replicas/undo.py`)."""
-    if not is_rotation:
-        series = series_id(record.kind, f"\0\0{record.name}")  # It may be a mistake, so it is kept.
-    elif verdict.is_by_pattern:
-        series = record.series or mirror_series(record.kind, record.name)
-    else:
-        top = record.name.removesuffix("/")
-        sibling = dirname(top) if dirname(top) == dirname(verdict.successors[0].name) else ""
-        series = mirror_series(record.kind, join(sibling, "\0"))  # Otherwise each name would be the last.
-    partners = pack_successors(record.name, map(SavedFile.of, verdict.successors[:MAX_NAMED]))
-    return Life(expired=True, series=series, parts=record.life.parts, partners=partners)
+    how = Replaced.BY_PATTERN if verdict.is_by_pattern else Replaced.BY_OTHER_NAMES
+    return end_of(record, how if is_rotation else Replaced.BY_NOTHING, verdict.successors[:MAX_NAMED])
 
 
 def _end_of_renamed(record: Record) -> Life:

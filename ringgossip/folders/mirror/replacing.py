@@ -15,10 +15,9 @@ from enum import IntEnum, auto
 from heapq import merge
 from typing import NamedTuple
 
-from ringgossip.content.order import pattern_of, position
+from ringgossip.content.order import folders_above, pattern_of, position
 from ringgossip.content.parts import BULK, is_thinner
 from ringgossip.content.record import Record
-from ringgossip.folders.mirror.additions import folders_above
 from ringgossip.folders.mirror.usual import Shape, shape_of
 
 

@@ -1,6 +1,7 @@
 """Where a job can resume: what `wait --all --delivered` restores, leaves out and warns of."""
 
 import re
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -11,7 +12,7 @@ from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.parts import is_thinner, without_notes
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
-from ringgossip.content.steps import Step, Steps, numbered_folders
+from ringgossip.content.steps import WHOLE_STEP, Step, Steps, numbered_folders
 from ringgossip.folders.mirror.usual import Usual, shape_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer.queries import Queries
@@ -115,15 +116,28 @@ def earlier_pointer(content: bytes, later: Record, broken: str, step: Step) -> b
     return guess if is_content_at(step, later.name, root) else None
 
 
-def partial_steps(steps: Steps, wall_time: float) -> list[Problem]:
-    """Return a warning for each job whose last step has lacked files for some time."""
-    remedy = "if that machine is lost, see `ringgossip help several-machines`"
+def partial_steps(steps: Steps, wall_time: float, path_of: Callable[[Record], str]) -> list[Problem]:
+    """Return a warning for each job whose last step has lacked files for some time.
+
+    `path_of` returns where our mirror has a file, or "" for that of another author.
+    """
     return [
-        problem("delivery_incomplete", f"{why}, so readers keep {point.step.folder}", remedy)
+        problem("delivery_incomplete", f"{why}, so readers keep {point.step.folder}", _release(step, path_of))
         for point in resume_points(steps, is_lost=lambda _: False)
         for step, why in point.broken.items()
         if wall_time >= step.time[0] / 1000 + _REPORT_AFTER
     ]
+
+
+def _release(step: Step, path_of: Callable[[Record], str]) -> str:
+    file = max(step.files, key=lambda file: (bool(path_of(file)), file.size))
+    words = ["ringgossip", "publish", file.kind, path_of(file) or file.name, "--name", file.name]
+    command = shlex.join([*words, "--meta", f"{WHOLE_STEP}=true"])
+    where = "" if path_of(file) else f" in the mirrored folder of {file.origin}"
+    return (
+        f"if it is whole as it is, run `{command}`{where}; if a machine of its job is lost, see "
+        "`ringgossip help several-machines`"
+    )
 
 
 def thinner_saves(models: Iterable[Record]) -> dict[Record, str]:

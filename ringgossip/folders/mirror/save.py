@@ -8,13 +8,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.rhythm import Rhythm
 from ringgossip.folders.mirror.usual import Shape, total
 
 LONGEST_WAIT: Final = 60.0
-# The files of a larger save travel one by one. Nothing is sent until all are hashed, and with thousands the
-# readers would spend their time on finding out what is still missing.
-MAX_TOGETHER: Final = 256
 
 
 @dataclass(slots=True, eq=False)
@@ -56,7 +54,7 @@ class Batch(NamedTuple):
 
 def within_limit(batch: Batch, now: float) -> list[Batch]:
     """Return a batch as it is or, if it is too large, one for each file."""
-    if len(batch.names) + len(batch.earlier) <= MAX_TOGETHER:
+    if len(batch.names) + len(batch.earlier) <= MAX_SAVE_FILES:
         return [batch]
     return [Batch([name], left_at=now) for name in batch.names]
 

@@ -1,20 +1,53 @@
 """What `status` says about the saves of one mirror. Cut and held files are among those that are skipped."""
 
+import shlex
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
 
+from ringgossip._base.text import names_text
+from ringgossip.config import ShareFolder
+from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.problems import Problem, problem
 
 _MAX_NAMES: Final = 20
 
 
-def saves_to_json(saves: Saves, records: ShareRecords, now: float) -> dict[str, Any]:
+def publish_command(share: ShareFolder, name: str) -> str:
+    """Return the command that sends a file of a shared folder as it is."""
+    path = str(share.folder.absolute() / name)
+    return shlex.join(["ringgossip", "publish", share.kind, path, "--name", share.name_of(name)])
+
+
+def guesses(share: ShareFolder, saves: Saves) -> Iterator[Problem]:
+    """Yield a warning if readers may have got the last save in part."""
+    save = saves.last_published
+    what = f"the last save in {share.folder}"
+    if save.lacking and save.sent:
+        name = shlex.quote(next(iter(save.sent)))
+        yield problem(
+            "save_in_doubt",
+            f"{what}, with {name}, has left without its usual {names_text(sorted(save.lacking))}",
+            f"if it was interrupted, save again, or find the one before with `ringgossip versions "
+            f"{share.kind} {name}`; with --commits nothing is guessed",
+        )
+    if saves.oversized:
+        yield problem(
+            "save_in_doubt",
+            f"{what} has {saves.oversized:,} files, and more than {MAX_SAVE_FILES:,} arrive one by one",
+            "if they belong together, set `folders: true`, which sends each subfolder as one version",
+        )
+
+
+def saves_to_json(share: ShareFolder, saves: Saves, records: ShareRecords, now: float) -> dict[str, Any]:
     """Return the last save that has left since the start, and the one that waits. Each may be None."""
     waiting = None
     if saves.waiting:
         names = list(islice(saves.waiting, _MAX_NAMES))
         waiting = {"files": len(saves.waiting), "names": names, "reason": saves.waiting[names[0]]}
+        waiting["command"] = publish_command(share, names[0])
     last = None
     save = saves.last_published
     if published := list(filter(None, map(records.listed, save.sent))):
@@ -25,4 +58,4 @@ def saves_to_json(saves: Saves, records: ShareRecords, now: float) -> dict[str, 
             "age_seconds": round(now - save.changed_at, 1),
             "holders": records.holders_of_all(published),
         }
-    return {"last": last, "waiting": waiting}
+    return {"last": last, "waiting": waiting, "uncommitted": None}

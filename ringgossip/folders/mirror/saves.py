@@ -15,8 +15,8 @@ Each scan passes through these modules, which work on the state in `unsent.py`:
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import filterfalse
 
+from ringgossip.content.order import folders_above
 from ringgossip.content.record import Record
-from ringgossip.folders.mirror.additions import folders_above
 from ringgossip.folders.mirror.changes import Changes
 from ringgossip.folders.mirror.holds import Holds
 from ringgossip.folders.mirror.learning import Learner
@@ -58,6 +58,10 @@ class Saves:
     def waiting(self) -> dict[str, str]:
         """Name -> reason, for the files of a save that cannot leave yet."""
         return self._schedule.waiting
+
+    @property
+    def oversized(self) -> int:
+        return self._schedule.oversized
 
     def scanned(self, ready: list[str], now: float) -> list[Batch]:
         """Process one scan, and return what leaves. `ready` are the files that `Settling` calls finished."""

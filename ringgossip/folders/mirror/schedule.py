@@ -17,10 +17,10 @@ from itertools import chain, filterfalse
 from typing import Final
 
 from ringgossip._base.text import names_text
+from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.changes import Changes
 from ringgossip.folders.mirror.save import (
     LONGEST_WAIT,
-    MAX_TOGETHER,
     Batch,
     Save,
     within_limit,
@@ -46,6 +46,7 @@ class Schedule:
         self._usual = usual
         self._restless_sent_at = -math.inf
         self.last_sent = Save()
+        self.oversized = 0  # the files of the last save, if they had to travel singly
         self.waiting: dict[str, str] = {}  # name -> reason, for `status`
 
     def take(self, ready: list[str], now: float) -> list[Batch]:
@@ -66,6 +67,9 @@ class Schedule:
             for name in batch.names:
                 settling.seen[name].take_as_finished()
                 self._changes.habits[name].rewrites = 0
+        for batch in (*before_start, *leaving):
+            count = len(batch.names) + len(batch.earlier)
+            self.oversized = count if count > MAX_SAVE_FILES else 0
         parts = (part for batch in batches for part in within_limit(batch, now))
         return [*parts, *(Batch([name]) for name in alone)]
 
@@ -93,7 +97,7 @@ class Schedule:
             )
             if all(name in finished or self._unsent.was_refused(name) for name in coming):
                 earlier = list(filter(self._unsent.has_left, save.sent))
-                yield Batch(names, earlier if len(names) + len(earlier) <= MAX_TOGETHER else ())
+                yield Batch(names, earlier if len(names) + len(earlier) <= MAX_SAVE_FILES else ())
 
     def _take_current(self, now: float) -> Iterable[Batch]:
         """Yield the current save if it is due. It takes along what earlier ones have left unsent."""

@@ -19,7 +19,6 @@ from ringgossip.folders.sharing.settling import Seen, Settling
 
 PARTLY_DELETED: Final = "it is partly deleted; to publish the rest, touch one of its files"
 NOT_ONE_CHECKPOINT: Final = "it is not one whole checkpoint"  # Its files travel singly from the next scan on.
-LINK_TO_JOINT_STEP: Final = "it links to a step of several machines, so make that link on each machine"
 
 
 class Folder(NamedTuple):
@@ -37,10 +36,8 @@ class Folder(NamedTuple):
 
 def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:
     """Return whether a subfolder is published as a whole, unless it is excluded."""
-    if share.folders is True:
-        return fits(path, share.match)
     if share.folders:
-        return fits(path, share.folders) or fits(path.rpartition("/")[2], share.folders)
+        return share.selects_folder(path)
     # A `match:` that picks some files of a checkpoint asks for single files.
     is_selected = share.has_folders and (fits(path, share.match) or fits(f"{path}/*", share.match))
     return is_selected and (last_file(path) is not None or has_signs())

@@ -13,9 +13,10 @@ class Reading(NamedTuple):
     finished: tuple[int, int] | None = None  # size and mtime
     thorough: bool = False  # Trust neither samples nor file times.
     may_pass: bool = True  # If not, raise `PassNotDue` unless the followed pages of a database suffice.
-    moved_to: str = ""  # where a file of games can be read that has left its path
+    moved_to: str = ""  # where to read instead: a file of games that has left its path, or a commit's copy
     stray_wal: str = ""  # where the WAL can be read that a renamed database has left behind
     as_far_as_written: bool = False  # Copy a log of a kind whose files do not grow, instead of refusing it.
+    link_to: str = ""  # It is a symlink to this folder of its mirror, and travels as a link.
 
 
 AS_IT_IS: Final = Reading()

@@ -14,12 +14,11 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import with_facts
-from ringgossip.content.named_paths import NAMED_PATH, named_path
-from ringgossip.content.order import is_mirrored, pattern_of
+from ringgossip.content.named_paths import NAMED_PATH, link_text, named_path
+from ringgossip.content.order import folders_above, is_mirrored, pattern_of
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.folders.mirror.additions import folders_above
 from ringgossip.folders.mirror.joint_steps import must_merge
 from ringgossip.folders.mirror.mirror import Mirror
 from ringgossip.folders.sharing.renames import Renames
@@ -45,6 +44,7 @@ class ShareRecords:
         self._query = core.query
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
+        self._retried: dict[str, Record] = {}  # stumps, each with the version that may be its override
         self._last_models: dict[str, Record] = {}  # by pattern
         self._own_folders: set[str] = set()  # published from here, also before the start
         self._mtimes: dict[str, int] = {}  # of each model that the folder has had since the start
@@ -97,13 +97,20 @@ class ShareRecords:
         return record is not None and record.life.modified_ns == modified_ns and not record.life.parts
 
     def accept_overrides(self, settling: Settling) -> None:
-        """Have the refused stumps tried again that the user has published since."""
-        for name in settling.refused:
+        """Release the held files that the user has published since, and have such stumps tried again."""
+        for name in (*settling.refused, *settling.held, *settling.unfinished):
             seen = settling.seen.get(name)
-            if seen is None or not seen.is_stump:
+            artifact = self._share.name_of(name)
+            record = self.listed(artifact)
+            if seen is None or record is None or not self.has_version_of(artifact, settling.modified(name)):
                 continue
-            if self.has_version_of(self._share.name_of(name), settling.modified(name)):
-                seen.done = None
+            if seen.is_stump and name in settling.refused:
+                if self._retried.get(name) != record:  # After a power cut, zeros may have that time too.
+                    self._retried[name] = record
+                    seen.done = None
+            elif record.size == seen.signature.size and name not in settling.refused:
+                seen.done = seen.signature
+        self._retried = {name: record for name, record in self._retried.items() if name in settling.refused}
 
     def forget_changed_leftovers(self, settling: Settling) -> None:
         """Stop reporting the leftovers that are deleted or replaced, perhaps by a delivery."""
@@ -164,6 +171,15 @@ class ShareRecords:
         """Return the folders whose files we cannot publish singly, because we list them as one version."""
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
         return {record.name for record in records if record.is_folder and record.origin == self._core.name}
+
+    def links(self) -> dict[str, str]:
+        """Return the listed symlinks that travel as links, each with its target."""
+        return {record.name: named_path(record) for record in self.mirrored() if link_text(record)}
+
+    def joint_patterns(self) -> set[str]:
+        """Return the patterns of the steps of several machines, if every member can deliver links to them."""
+        patterns = {pattern_of(series[0].folder) for series in self._query.steps.jobs()}
+        return patterns if patterns and self._query.all_members_take_symlinks() else set()
 
     def is_published(
         self, name: str, source: PublishedFile, modified_ns: int, serves: Callable[[Record], bool]

@@ -14,7 +14,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import subject_of
 from ringgossip.errors import UsageError
 from ringgossip.events import (
@@ -221,13 +221,20 @@ class Deliveries:
             found.append(problem("journals_shared", text, remedy))
         config = self._engine.config
         if "models" in {rule.kind for rule in config.deliver} | {share.kind for share in config.share}:
-            found += partial_steps(self._engine.core.query.steps, wall_time())
+            found += partial_steps(self._engine.core.query.steps, wall_time(), self._mirrored_path)
         notes = (
             f"{one.folder / path} {note}" for one in self._all() for path, note in one.planner.notes.items()
         )
         rest = sum(len(one.planner.notes) for one in self._all()) - _MAX_WARNINGS
         texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
         return found + [problem("delivery_incomplete", text, "see `ringgossip help rules`") for text in texts]
+
+    def _mirrored_path(self, record: Record) -> str:
+        """Return the path of a file of ours, if only one folder can have it."""
+        shares = (share for share in self._engine.config.share if share.mirror and share.kind == record.kind)
+        folders = {share.folder.absolute() for share in shares}
+        is_known = len(folders) == 1 and record.origin == self._engine.core.name
+        return str(folders.pop() / record.name) if is_known else ""
 
 
 def _no_rule(what: str) -> UsageError:

@@ -35,12 +35,17 @@ from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.core import Tell
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent
-from ringgossip.storage.delivery.staging import LANES
 from ringgossip.storage.files.disk import ChunkMissing, store_error
 
 SWEEP_SECONDS = 5.0
 _SWEEP_PATHS: Final = 250
 _SMALL_BYTES: Final = 1 << 20  # A larger file goes alone, or it would delay the others of its batch.
+_MAX_SMALL_FILES: Final = 64  # in one batch, unless they are one save
+# Each file that arrives has its whole save looked up again. A pause after each such lookup bounds their share
+# of the time, which would otherwise grow with the square of the files.
+_PAUSE_FACTOR: Final = 4
+_MIN_PAUSE: Final = 0.05
+_MAX_PAUSE: Final = 1.0
 _OLDER_SECONDS: Final = 2.0  # between two searches for earlier versions of the pointers that wait
 _OPEN_SECONDS: Final = 30.0
 _RETRY: Final = Backoff(1.0, 30.0)
@@ -112,6 +117,7 @@ class Destination:
         self._is_laid_out = False  # whether the ledger's paths were compared with the rules in effect
         self._wake = trio.Event()
         self._has_searches = trio.Event()
+        self._planned_in_vain = 0.0  # seconds, in this batch
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -251,7 +257,8 @@ class Destination:
                 self._has_searches.set()
             if self.planner.dirty:
                 retry_at = min(retry_at, await self._deliver_batch(files))
-                await trio.lowlevel.checkpoint()
+                pause, self._planned_in_vain = min(_MAX_PAUSE, _PAUSE_FACTOR * self._planned_in_vain), 0.0
+                await trio.sleep(pause if pause > _MIN_PAUSE else 0)
             elif self._is_laid_out:
                 self._wake = trio.Event()
                 with trio.move_on_at(min(sweep_at, retry_at)):
@@ -327,7 +334,7 @@ class Destination:
     async def _gather(self, files: DeliveryFolder) -> list[_Turn]:
         """Begin the turns of the first dirty slots; return those with a job, and end the others."""
         batch: dict[str, _Turn] = {}
-        for slot in list(islice(self.planner.dirty, LANES)):
+        for slot in list(islice(self.planner.dirty, _MAX_SMALL_FILES)):
             if not is_independent(slot.path, batch):
                 continue
             turn = await self._begin(files, slot)
@@ -337,7 +344,8 @@ class Destination:
                 batch[slot.path] = turn
             elif not batch:
                 turns = [turn, *await self._rest_of_swap(files, turn)]
-                return sorted(turns, key=lambda one: (*turn.swap, one.slot).index(one.slot))
+                order = {other: at for at, other in enumerate(turn.swap)}
+                return sorted(turns, key=lambda other: order.get(other.slot, len(order)))
             else:  # It is planned afresh after this batch, which may change its plan.
                 self.planner.mark(slot)
                 self.planner.dirty.move_to_end(slot, last=False)
@@ -348,7 +356,7 @@ class Destination:
 
     async def _rest_of_swap(self, files: DeliveryFolder, first: _Turn) -> list[_Turn]:
         turns = []
-        for slot in [other for other in first.swap if other != first.slot][: LANES - 1]:
+        for slot in [other for other in first.swap if other != first.slot]:
             self.planner.schedule(slot)
             turn = await self._begin(files, slot)
             if turn.job is None:
@@ -460,6 +468,8 @@ class Destination:
             await self._thread.call(partial(files.note_deleted, path, mirrored and not is_recalled))
         now = trio.current_time()
         match self.planner.decide(slot, rule, now, mirrored):
+            case Otherwise.HELD:
+                self._planned_in_vain += trio.current_time() - now
             case Otherwise.LATER:
                 raise Unsettled
             case Otherwise.REMOVE if any(one._is_opening() for one in self._all()):

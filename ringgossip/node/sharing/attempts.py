@@ -16,6 +16,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import last_file
+from ringgossip.content.named_paths import link_metadata
 from ringgossip.content.pointers import IS_SYMLINK, KEPT_VERSIONS, Target
 from ringgossip.errors import (
     ArtifactRefused,
@@ -139,6 +140,8 @@ class Attempts:
         metadata = share.metadata if reference is None else {**share.metadata, **reference.metadata}
         if is_link and is_folder and share.mirror:
             metadata = {**metadata, IS_SYMLINK: True}
+        if link_to := self.scanner.folders.links.get(name, ""):
+            metadata = {**metadata, **link_metadata(link_to)}
         # The program may have begun its next save since the scan. The rest of this one then joins that.
         is_of_a_save = earlier is not None and not KINDS[share.kind].appends
         is_exact = reference or is_folder or is_of_a_save
@@ -156,7 +159,7 @@ class Attempts:
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
-            reading=seen.reading,
+            reading=seen.reading._replace(link_to=link_to),
             expected=self._expectation(name, signature),
             earlier=earlier,
             left_at=seen.left_at,
@@ -165,13 +168,11 @@ class Attempts:
         )
 
     def _expectation(self, name: str, signature: Signature) -> Expectation | None:
-        """Return what a model is judged by; None for other kinds, and for what is published as it is."""
+        """Return what a model is judged by; None for other kinds."""
         share = self.share
         if share.kind != "models" or self.records is None:
             return None
         artifact = share.name_of(name)
-        if self.records.has_version_of(artifact, self.scanner.modified(name, signature)):
-            return None
         is_checkpoint = share.mirror or last_file(name) is not None
         return Expectation(
             name=artifact,
@@ -181,6 +182,7 @@ class Attempts:
             is_next_run=self.records.is_from_elsewhere(artifact),
             was_empty_before=share.sends_saves and self.settling.was_empty_before(name),
             may_be_a_marker=not share.as_,
+            may_be_overridden=self.records.has_version_of(artifact, self.scanner.modified(name, signature)),
         )
 
     def _skip_superseded(self, name: str, signature: Signature) -> bool:

@@ -168,19 +168,6 @@ class SharedNames:
                 left.append(record)
         return left
 
-    async def expire_deleted(self) -> list[str]:
-        """End the deleted names without waiting for successors, and return them."""
-        engine = self._engine
-        records = set(self.absences.expirable(trio.current_time()))
-        while left := [
-            record for record in self.absences.expirable(trio.current_time()) if record in records
-        ]:
-            with engine.together():
-                for record in left:  # Without a series, holders do not keep the last one.
-                    engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
-            await trio.sleep(_RETRY)
-        return [record.key.text for record in records if engine.core.query.is_unlisted(record.key)]
-
     async def _withdraw(self, key: ArtifactKey, new: str) -> None:
         try:
             await self._publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT, renamed=True)

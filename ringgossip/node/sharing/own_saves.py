@@ -16,15 +16,13 @@ from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.record import Record
 from ringgossip.content.steps import numbered_folders
 from ringgossip.errors import OperationFailed
-from ringgossip.node.sharing.shares import Shares
-from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.node.sharing.shares import AnyFolder, Shares
 
 
 class OwnSaves:
     """The shared folders that overlap the delivery folders of one wait."""
 
     def __init__(self, shares: Shares, kind: str, delivered_to: Iterable[Path]) -> None:
-        self._shares = shares
         tops = list(delivered_to)
         of_models = (folder for folder in shares.folders() if folder.share.kind == kind == "models")
         self._folders = [
@@ -32,7 +30,7 @@ class OwnSaves:
         ]
 
     @property
-    def mirrors(self) -> list[SharedFolder]:
+    def mirrors(self) -> list[AnyFolder]:
         """Those of the folders that are mirrored."""
         return [folder for folder in self._folders if folder.share.mirror]
 
@@ -44,10 +42,7 @@ class OwnSaves:
 
     def last_good(self) -> list[Record]:
         """Return the checkpoints that were deleted for a save which was then interrupted."""
-        mirrors = (
-            names.mirror for folder in self._folders for names in self._shares.mirrors(folder.share.folder)
-        )
-        return [record for mirror in mirrors for record in mirror.last_good if record.kind == "models"]
+        return [record for mirror in self.mirrors for record in mirror.last_good()]
 
     def copies_of_links(self, there: Mapping[Path, Record]) -> dict[Path, str]:
         """Return a warning for each folder that seems to have been a symlink on the previous trainer."""
@@ -71,7 +66,7 @@ class OwnSaves:
     def require_whole(self, record: Record, path: Path) -> None:
         """Raise `OperationFailed` if an interrupted save has overwritten the version at `path`."""
         for folder in self._folders:
-            why = folder.settling.why_withheld(record.name)
+            why = folder.why_withheld(record.name)
             if why and path == folder.share.folder / record.name:
                 raise OperationFailed(
                     f"{path} is no longer version {record.sequence}: {why}. To get that version back, move "

@@ -26,11 +26,9 @@ from ringgossip.folders.mirror.resuming import (
     resume_points,
     why_out_of_reach,
 )
-from ringgossip.folders.sharing.folders import LINK_TO_JOINT_STEP, NOT_ONE_CHECKPOINT
 from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
-from ringgossip.node.sharing.skipped import EMPTY_FOLDER
-from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.node.sharing.shares import AnyFolder
 from ringgossip.storage.delivery.swapping import set_aside
 from ringgossip.storage.files.disk import store_error
 
@@ -42,7 +40,7 @@ _POLL: Final = 0.25
 class OwnSteps:
     """The jobs on several machines, and their steps in this node's `mirrors`."""
 
-    def __init__(self, engine: Engine, mirrors: list[SharedFolder]) -> None:
+    def __init__(self, engine: Engine, mirrors: list[AnyFolder]) -> None:
         self._engine = engine
         self._query = engine.core.query
         self._mirrors = mirrors
@@ -107,20 +105,11 @@ class OwnSteps:
             last.pop(_series(point.step.folder), None)
         killed: dict[Path, str] = {}
         for mirror in self._mirrors:
-            for name, why in _cut_names(mirror).items():
+            for name, why in mirror.cut_names().items():
                 steps = (step for step in (*numbered_folders(name), name) if _series(step) in last)
                 if later := next((step for step in steps if numbers(step) > last[_series(step)]), None):
                     killed.setdefault(mirror.share.folder / later, f"{name} is not whole ({why})")
         return [f"{why}, so move {path} away if its save was killed" for path, why in killed.items()]
-
-    def unsent_links(self) -> list[str]:
-        """Return a warning for each symlink that the other machines of a job do not get."""
-        return [
-            f"{mirror.share.folder / name} is not published: {why}"
-            for mirror in self._mirrors
-            for name, why in mirror.settling.unfinished.items()
-            if why == LINK_TO_JOINT_STEP
-        ]
 
     def require_certainty(self, point: ResumePoint, delivered: list[Record]) -> None:
         """Raise `OperationFailed` if the steps after a point may be needed, or may be whole after all.
@@ -199,7 +188,7 @@ class OwnSteps:
             return False
         except OSError as error:
             raise store_error(error, f"{path} cannot be given its earlier content") from None
-        await self._mirrors[0].flush(deadline)
+        await self._mirrors[0].send(later.name, deadline)
         return True
 
 
@@ -212,16 +201,6 @@ def _replace(path: Path, content: bytes) -> None:
 def _series(step: str) -> tuple[str, str]:
     """Return the folder that a step is in, and its pattern: one seed of a sweep does not follow another."""
     return step.removesuffix("/").rpartition("/")[0], pattern_of(step)
-
-
-def _cut_names(mirror: SharedFolder) -> dict[str, str]:
-    """Return name -> reason for what rule 3 of `docs/mirrors.md` keeps here, and for the empty folders."""
-    settling = mirror.settling
-    empty = (name for name, why in mirror.scanner.left_out.items() if why == EMPTY_FOLDER)
-    cut = (name for name, seen in settling.seen.items() if seen.is_cut or name in settling.unfinished)
-    reasons = {name: settling.why_withheld(name) for name in (*cut, *settling.held)}
-    reasons |= {name.removesuffix("/") + "/": "it is empty" for name in empty}
-    return {name: why for name, why in reasons.items() if why not in ("", NOT_ONE_CHECKPOINT)}
 
 
 def _partial_folders(top: Path, point: ResumePoint, whole: set[str]) -> Iterator[tuple[Path, str]]:

@@ -68,6 +68,8 @@ class Scanner(Marks):
         if self._sidecars is not None:
             waiting = (name for name in found if name in known and known[name].done != found[name])
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
+        for name in found.keys() & self.folders.links.keys():
+            del self.folders.links[name]  # It is a file now.
         found |= self.folders.finish(self.top, skipped, self.left_out)
         if self._share.sends_saves:
             self._note_unpublished(found, known)
@@ -108,6 +110,8 @@ class Scanner(Marks):
         self._note_active(saved[:_MAX_ACTIVE_FOLDERS])
 
     def _has_writer(self, name: str) -> bool | None:
+        if name in self.folders.links:
+            return False
         paths = self.paths_of(name)
         if len(paths) > _MAX_PROBED or any(path.endswith(DATABASES) for path in paths):
             return None

@@ -1,20 +1,27 @@
 """All `share:` entries of one peer: starts their watchers, which hand their files to the publisher."""
 
-from collections.abc import Iterator, Sequence
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
 
+from ringgossip._base.text import names_text
 from ringgossip.config import ShareFolder
 from ringgossip.config.loading import has_folder
 from ringgossip.content.record import Record
-from ringgossip.folders.mirror.save_report import saves_to_json
+from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.folders.mirror.save_report import guesses, saves_to_json
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
+from ringgossip.node.commits.copies import of_other_entries
+from ringgossip.node.commits.folder import CommittedFolder
+from ringgossip.node.commits.listing import scope_of
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
@@ -24,13 +31,16 @@ from ringgossip.node.sharing.dropped import DroppedFolders
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.sidecars import Sidecars
-from ringgossip.node.sharing.skipped import Skipped
+from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
+_UNATTENDED_POLL = 30.0
+
+AnyFolder = SharedFolder | CommittedFolder  # Both have the methods that `drain`, `wait` and `expire` need.
 
 
 class Shares:
@@ -46,40 +56,72 @@ class Shares:
         self._names: dict[ShareFolder, SharedNames] = {}
         self._entries: dict[ShareFolder, Settling] = {}
         self._folders: dict[ShareFolder, SharedFolder] = {}
+        self._committed: list[CommittedFolder] = []
+        self._unattended: list[Path] = []
 
-    def folders(self) -> list[SharedFolder]:
-        """Return the folders that are being watched."""
+    def observed(self) -> list[SharedFolder]:
+        """Return the folders without commits."""
         return list(self._folders.values())
+
+    def folders(self) -> list[AnyFolder]:
+        """Return the folders of all entries."""
+        return [*self._folders.values(), *self._committed]
 
     def problems(self) -> list[Problem]:
         """Return the problems of all entries, for `status`."""
-        leftovers = (one for names in self._names.values() for one in names.problems())
-        deleted = (one for names in self._names.values() for one in names.mirror.problems())
-        departed = (found for folder in self.folders() for found in folder.departures.problems())
-        return [*self.dropped.problems(), *self.skipped.problems(), *departed, *leftovers, *deleted]
+        found = [*self.dropped.problems(), *self.skipped.problems()]
+        for share, folder in self._folders.items():
+            names = self._names[share]
+            found += [*folder.departures.problems(), *names.problems(), *names.mirror.problems()]
+            found += () if folder.saves is None else guesses(share, folder.saves)
+        for mirror in self._committed:
+            found += mirror.report.problems(trio.current_time())
+        for path in self._unattended:
+            text = f"{path} has copies of the commits of a folder that no longer has --commits"
+            found.append(
+                problem("left_behind", text, "restart with that flag, or delete them if you have the files")
+            )
+        return found
 
     def saves_to_json(self, now: float) -> list[dict[str, Any]]:
         """Return the `saves` section of `status`: for each mirror, its last save and what waits."""
-        return [
-            {"folder": str(share.folder), **saves_to_json(folder.saves, self._names[share].records, now)}
+        observed = [
+            {
+                "folder": str(share.folder),
+                **saves_to_json(share, folder.saves, self._names[share].records, now),
+            }
             for share, folder in self._folders.items()
             if folder.saves is not None
+        ]
+        return observed + [
+            {"folder": str(mirror.share.folder), **mirror.report.to_json(now)} for mirror in self._committed
         ]
 
     def needs_copy(self, record: Record) -> bool:
         """Return whether a mirror keeps our copy of a deleted file, even though another node has one."""
-        return any(record in names.mirror.needed_shares for names in self._names.values())
+        return any(folder.needs_copy(record) for folder in self.folders())
 
-    def mirrors(self, folder: Path) -> list[SharedNames]:
+    def mirrors(self, path: Path) -> list[AnyFolder]:
         """Return the entries that mirror a folder."""
-        entries = self._names.items()
-        return [names for one, names in entries if one.mirror and has_folder([one], one.kind, folder)]
+        mirrors = (folder for folder in self.folders() if folder.share.mirror)
+        return [mirror for mirror in mirrors if has_folder([mirror.share], mirror.share.kind, path)]
 
-    async def scan(self, folder: Path) -> None:
-        """Bring the entries that share a folder up to date with it."""
-        for shared in self.folders():
-            if has_folder([shared.share], shared.share.kind, folder):
-                await shared.next_scan()
+    async def committing(self, path: Path) -> list[tuple[CommittedFolder, str]]:
+        """Return the entries in which a folder can be committed, each with its scope. Raises `UsageError`."""
+        await self.started.wait()
+        call = self._engine.pools.folders.call
+        scopes = [(mirror, await call(partial(scope_of, mirror.share, path))) for mirror in self._committed]
+        if not (found := [(mirror, scope) for mirror, scope in scopes if scope is not None]):
+            folders = names_text(sorted({str(mirror.share.folder) for mirror in self._committed}))
+            remedy = (
+                f"name {folders}, or a subfolder that is not excluded"
+                if scopes
+                else "start the peer with --mirror KIND=DIR --commits"
+            )
+            raise UsageError(f"{path} is not in a mirror with commits: {remedy}")
+        if not await call(partial(os.path.isdir, path)):
+            raise UsageError(f"{path} is not a folder: commit the folder that it is or was in")
+        return found
 
     def not_permitted(self) -> Iterator[Problem]:
         """Yield a problem for each entry of which our certificate lets us publish nothing."""
@@ -106,11 +148,29 @@ class Shares:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.dropped.run)
             for share in shares:
-                self._start(share, nursery)
+                (self._start_commits if share.commits else self._start)(share, nursery)
+            nursery.start_soon(self._watch_unattended)
             if shares:
                 nursery.start_soon(
                     warn_of_unshared, shares, self._engine.pools.folders, self._deliveries.knows
                 )
+
+    async def _watch_unattended(self) -> None:
+        ours = [mirror.sender.copies.folder for mirror in self._committed]
+        find = partial(of_other_entries, self._engine.store.data, ours)
+        with suppress(OSError, OperationFailed):
+            while found := await self._engine.pools.folders.call(find):
+                self._unattended = found
+                await trio.sleep(_UNATTENDED_POLL)
+        self._unattended = []
+
+    def _start_commits(self, share: ShareFolder, nursery: trio.Nursery) -> None:
+        engine = self._engine
+        folder = CommittedFolder(
+            share, engine=engine, publisher=self._publisher, deliveries=self._deliveries, skipped=self.skipped
+        )
+        self._committed.append(folder)
+        nursery.start_soon(engine.faults.keep_running, f"commits of {share.folder}", folder.run)
 
     def _start(self, share: ShareFolder, nursery: trio.Nursery) -> None:
         engine, keep_running = self._engine, self._engine.faults.keep_running
@@ -146,3 +206,16 @@ class Shares:
         if hold:
             self._engine.store.snapshots.held.update(one.source.absolute() for one in batch)
         return await self._publisher.publish(batch, readers, trio.current_time() + _SHARED_TIMEOUT)
+
+
+async def flush_all(folders: Iterable[AnyFolder], deadline: float) -> list[str]:
+    """Flush these folders concurrently; return the paths that are still unpublished at `deadline`."""
+    unpublished: list[Path] = []
+
+    async def flush(folder: AnyFolder) -> None:
+        unpublished.extend(await folder.flush(deadline))
+
+    async with trio.open_nursery() as nursery:
+        for folder in folders:
+            nursery.start_soon(flush, folder)
+    return sorted(map(str, unpublished))[:MAX_SKIPPED]

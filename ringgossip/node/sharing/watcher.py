@@ -20,13 +20,14 @@ import trio
 from ringgossip._base import clock
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
+from ringgossip.content.record import Record
 from ringgossip.events import Event
 from ringgossip.folders.mirror.cut_shards import cut_shards
 from ringgossip.folders.mirror.save import Batch
+from ringgossip.folders.mirror.save_report import publish_command
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.folders.sharing.folders import (
-    LINK_TO_JOINT_STEP,
     NOT_ONE_CHECKPOINT,
     Completion,
     is_misjudged,
@@ -46,7 +47,7 @@ from ringgossip.node.sharing.save_events import SaveEvents
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
-from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
+from ringgossip.node.sharing.skipped import EMPTY_FOLDER, MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 POLL_INTERVAL = 0.5
@@ -115,6 +116,7 @@ class SharedFolder:
         self._completion = Completion(share, *lookups)
         self.scanner.folders.in_pieces = () if names is None else names.records.in_pieces()
         self.scanner.folders.stay_whole = set() if names is None else names.records.whole_folders()
+        self.scanner.folders.links = {} if names is None else names.records.links()
         self._completion.restore(self.scanner.folders.stay_whole)
         self._skipped = skipped or Skipped()
         self._complained = False
@@ -176,9 +178,11 @@ class SharedFolder:
                     note_targets(settling, self.attempts.entries)
                 if self._names is not None:
                     self._names.scanned(settling, nursery)
-                skipped.update(settling.skipped(MAX_SKIPPED) | self._truncated() | self._lone_wals())
+                skipped.update(self._with_remedies(settling.skipped(MAX_SKIPPED)))
+                skipped.update(self._truncated() | self._lone_wals())
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
-                left_out = islice({**settling.unfinished, **self.scanner.left_out}.items(), MAX_LISTED)
+                unfinished = self._with_remedies(settling.unfinished)
+                left_out = islice((unfinished | self.scanner.left_out).items(), MAX_LISTED)
                 self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
                 if self._names is not None and not self._complained:
                     await self._names.follow_deletions(settling, absent, self._workers, self.saves)
@@ -211,6 +215,14 @@ class SharedFolder:
             if self._names is None or self._names.records.listed(link) is None:
                 found.pop(link, None)
                 self.scanner.left_out[link] = f"it is a link to {target}, which travels under that name"
+
+    def _with_remedies(self, reasons: Mapping[str, str]) -> dict[str, str]:
+        """Add to each hold the command that releases it."""
+        holds = reasons.keys() & {*self.settling.held, *self.settling.unfinished}
+        commands = {name: publish_command(self.share, name) for name in holds}
+        return {**reasons} | {
+            name: f"{reasons[name]}; to send it anyway, run `{commands[name]}`" for name in holds
+        }
 
     def _lone_wals(self) -> dict[str, str]:
         """Return name -> reason for the WALs without a database that may have unpublished games."""
@@ -301,6 +313,7 @@ class SharedFolder:
         folders = self.scanner.folders
         records = self._names.records
         is_models = self.share.kind == "models" and not self.share.as_
+        folders.joint_patterns = records.joint_patterns()
         names = []
         for name, folder in folders.found.items():
             if is_models and records.must_merge(name, trio.current_time()):
@@ -314,8 +327,9 @@ class SharedFolder:
                 names.append(name)
         for name in names:
             folders.split(name)
-        links = (name for name in names if name in folders.stay_whole and folders.found[name].spans_machines)
-        return dict.fromkeys(names, NOT_ONE_CHECKPOINT) | dict.fromkeys(links, LINK_TO_JOINT_STEP)
+        for link in folders.links:
+            self._names.make_way_for_files(f"{link}/")  # It was a copy until the other machines were known.
+        return dict.fromkeys(names, NOT_ONE_CHECKPOINT)
 
     async def flush(self, deadline: float) -> list[Path]:
         """Publish what the folder holds now; return the paths that are still unpublished at `deadline`.
@@ -369,6 +383,35 @@ class SharedFolder:
         if self.share.mirror and self._names is not None and self._names.mirror.may_hold_space:
             await self.next_scan()
 
+    def cut_names(self) -> dict[str, str]:
+        """Return name -> reason for what rule 3 of `docs/mirrors.md` keeps here, and for empty folders."""
+        settling = self.settling
+        empty = (name for name, why in self.scanner.left_out.items() if why == EMPTY_FOLDER)
+        cut = (name for name, seen in settling.seen.items() if seen.is_cut or name in settling.unfinished)
+        reasons = {name: settling.why_withheld(name) for name in (*cut, *settling.held)}
+        reasons |= {name.removesuffix("/") + "/": "it is empty" for name in empty}
+        return {name: why for name, why in reasons.items() if why not in ("", NOT_ONE_CHECKPOINT)}
+
+    def why_withheld(self, name: str) -> str:
+        """Return why a file stays on this machine; empty if nothing keeps it."""
+        return self.settling.why_withheld(name)
+
+    def last_good(self) -> list[Record]:
+        """Return the checkpoints that were deleted for a save which was then interrupted."""
+        return [] if self._names is None else self._names.mirror.last_good
+
+    def needs_copy(self, record: Record) -> bool:
+        """Return whether a job on several machines may need our copy of a deleted file."""
+        return self._names is not None and record in self._names.mirror.needed_shares
+
+    def expirable(self) -> list[Record]:
+        """Return what the command `expire` ends."""
+        return [] if self._names is None else self._names.absences.expirable(trio.current_time())
+
+    async def send(self, name: str, deadline: float) -> None:
+        """Publish a file that the peer itself has written, with all else that is finished."""
+        await self.flush(deadline)
+
     async def next_scan(self) -> None:
         """Start a scan, and wait until it is processed."""
         began = trio.current_time()
@@ -383,16 +426,3 @@ class SharedFolder:
             done = await self._names.first_scan(self.settling, found, now)
             if self._sidecars is not None:
                 self._sidecars.unchanged(done)
-
-
-async def flush_all(folders: Iterable[SharedFolder], deadline: float) -> list[str]:
-    """Flush these folders concurrently; return the paths that are still unpublished at `deadline`."""
-    unpublished: list[Path] = []
-
-    async def flush(folder: SharedFolder) -> None:
-        unpublished.extend(await folder.flush(deadline))
-
-    async with trio.open_nursery() as nursery:
-        for folder in folders:
-            nursery.start_soon(flush, folder)
-    return sorted(map(str, unpublished))[:MAX_SKIPPED]

@@ -18,6 +18,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, is_step_folder, last_file
 from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA, may_span_machines
 from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.order import pattern_of
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.folders import Folder, is_one_version
 from ringgossip.kinds import KINDS
@@ -35,6 +36,8 @@ class FoundFolders:
         self.found: dict[str, Folder] = {}  # as of the last scan
         self.in_pieces: Collection[str] = ()  # Folders with files that are listed singly stay that way.
         self.stay_whole: set[str] = set()  # So do folders that are listed whole, and former symlinks.
+        self.links: dict[str, str] = {}  # the symlinks that travel as links, each with its latest target
+        self.joint_patterns: Collection[str] = ()  # of the steps that several machines save
         self._share = share
         self._is_delivered = is_delivered
         self._taken: dict[str, int] = {}  # name -> mtime of its parent
@@ -80,15 +83,34 @@ class FoundFolders:
                 if name in self.found and not os.path.lexists(top / name):
                     # It went after the listing, which may lack its successor. A rotation shows both at once.
                     found[name] = self.found[name]
+        links = {}
         for link in [name for name, why in left_out.items() if why == LINKED_FOLDER]:
-            if folder := self._behind_link(top, link, found):
+            folder = self._behind_link(top, link, found)
+            if signature := self._as_link(top, link, folder):
+                del left_out[link]
+                links[link] = signature
+            elif folder:
                 del left_out[link]
                 if not self._share.as_:
                     found[f"{link}/"] = folder
                     self.stay_whole.add(f"{link}/")
         self.found, self._digests = found, {one.name: self._digests[one.name] for one in found.values()}
         self.in_pieces = {name for name in self.in_pieces if os.path.lexists(top / name)}
-        return {name: folder.signature for name, folder in found.items()}
+        return {name: folder.signature for name, folder in found.items()} | links
+
+    def _as_link(self, top: Path, link: str, folder: Folder | None) -> Signature | None:
+        """Return the signature of a symlink to a step of several machines. A copy would lack shares."""
+        with suppress(OSError):
+            signature = Signature.of((top / link).lstat())
+            target = os.path.relpath(os.path.realpath(top / link), top)
+            is_joint = pattern_of(f"{target}/") in self.joint_patterns or bool(
+                folder and folder.spans_machines
+            )
+            is_by_default = self._share.mirrors_models and self._share.folders is None
+            if is_by_default and (is_joint or link in self.links):
+                self.links[link] = target
+                return signature
+        return None
 
     def _behind_link(self, top: Path, link: str, found: dict[str, Folder]) -> Folder | None:
         """Return the checkpoint that a symlink names, even one whose own files travel singly."""

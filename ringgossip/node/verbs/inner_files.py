@@ -5,8 +5,8 @@ from typing import Final
 
 import trio
 
+from ringgossip.content.order import folders_above
 from ringgossip.errors import OperationFailed
-from ringgossip.folders.mirror.additions import folders_above
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.results import Artifact

@@ -1,7 +1,7 @@
 """The verbs that publish a version, or change how long one stays."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,7 @@ import trio
 
 from ringgossip.config.settings import check_terms
 from ringgossip.content.metadata import describe, is_folder_name
-from ringgossip.content.record import Record, Scalar
+from ringgossip.content.record import Life, Record, Scalar
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.kinds import normalise_kind
@@ -25,7 +25,7 @@ from ringgossip.node.verbs.offload import offload
 from ringgossip.node.verbs.versions import VersionVerbs
 from ringgossip.protocol.core import Published
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
-from ringgossip.results import Artifact, Receipt
+from ringgossip.results import Artifact, CommitReceipt, Receipt
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.prepared import Progress
 
@@ -117,7 +117,7 @@ class PublishingVerbs:
         )
         deadline, readers = trio.current_time() + timeout, crew or self._engine.pools.publishers
         answer, prepared = only(await self._publisher.publish([what], readers, deadline))
-        await self._await_copies(answer.record, copies, deadline, progress)
+        await self._await_copies(lambda: [answer.record], copies, deadline, progress)
         warnings = prepared.warnings
         if self._engine.core.query.is_beyond_count(answer.record):
             warnings += ("its file is older than those that `newest` keeps, so it expires at once: `pin` it",)
@@ -144,25 +144,74 @@ class PublishingVerbs:
         self._engine.require_open()
         deadline = trio.current_time() + timeout
         answer = await self._versions.rollback(RollbackRequest(kind, name, to, origin, timeout, save))
-        await self._await_copies(answer.record, copies, deadline, None)
+        await self._await_copies(lambda: [answer.record], copies, deadline, None)
         return self._receipt(answer, copies, answer.warnings)
 
+    async def commit(
+        self,
+        path: str | os.PathLike[str] = ".",
+        *,
+        copies: int = 0,
+        timeout: float = 60.0,
+        progress: Progress | None = None,
+    ) -> CommitReceipt:
+        """Commit a folder in each entry that mirrors it, and wait until `copies` other peers hold it all."""
+        self._engine.require_open()
+        folder = Path(os.path.abspath(path))  # noqa: PTH100
+        deadline = trio.current_time() + timeout
+        saves = [
+            await mirror.commit(scope, deadline) for mirror, scope in await self._shares.committing(folder)
+        ]
+
+        def records() -> list[Record]:
+            parts = [save.records() for save in saves]
+            return [] if None in parts else [record for part in parts for record in part or ()]
+
+        holders = await self._await_copies(records, copies, deadline, progress)
+        files = {name: file for save in saves for name, file in save.commit.files.items()}
+        deleted = sorted(name for save in saves for name in save.commit.deleted)
+        return CommitReceipt(
+            folder=str(folder),
+            files=tuple(files),
+            deleted=tuple(deleted),
+            size=sum(file.signature.size for file in files.values()),
+            copies=len(holders),
+            wanted=copies,
+            holders=tuple(holders),
+            missing=self._others_than(holders),
+            unchanged=not (files or deleted),
+            warnings=tuple(warning for save in saves for warning in save.warnings),
+        )
+
     async def _await_copies(
-        self, record: Record, copies: int, deadline: float, progress: Progress | None
-    ) -> None:
-        core, tried = self._engine.core, dict[PeerId, None]()
+        self, records: Callable[[], list[Record]], copies: int, deadline: float, progress: Progress | None
+    ) -> list[str]:
+        """Wait until `copies` other nodes each hold all `records()`, and return those that do."""
+        core, tried = self._engine.core, dict[Record, dict[PeerId, None]]()
         while True:
-            holders = len(core.query.receipt(record.key, record).holders)
+            wanted = records()
+            holders = core.query.holders_of_all(wanted)
             if progress is not None and copies:
-                progress("copies", holders, copies)
-            if holders >= copies:
-                return
-            if not self._engine.closed:
-                self._engine.perform(core.need_copies(record, copies, tried, trio.current_time()))
+                progress("copies", len(holders), copies)
+            if len(holders) >= copies or self._engine.closed:
+                return holders
+            for record in wanted:
+                self._engine.perform(
+                    core.need_copies(record, copies, tried.setdefault(record, {}), trio.current_time())
+                )
             left = deadline - trio.current_time()
-            if left <= 0 or self._engine.closed:
-                return
+            if left <= 0:
+                return holders
             await self._engine.events.changed(min(left, _COPIES_POLL))
+            await trio.sleep(
+                len(wanted) // 10 / 100
+            )  # Each file has events, and each count visits all files.
+
+    def _others_than(self, holders: Iterable[str]) -> tuple[str, ...]:
+        core = self._engine.core
+        return tuple(
+            sorted({member.name for member in core.query.members() if member.is_live} - {*holders, core.name})
+        )
 
     def _receipt(
         self,
@@ -176,10 +225,14 @@ class PublishingVerbs:
         if dropped := core.query.dropped_protections(record.key):
             warnings += (dropped.message,)
         holders = core.query.receipt(record.key, record).holders
-        others = {member.name for member in core.query.members() if member.is_live}
-        missing = sorted(others - set(holders) - {core.name})
         return Receipt(
-            *(local_artifact(self._engine, record), len(holders), copies, holders, tuple(missing)),
+            *(
+                local_artifact(self._engine, record),
+                len(holders),
+                copies,
+                holders,
+                self._others_than(holders),
+            ),
             unchanged=answer.unchanged,
             warnings=warnings,
             snapshot_seconds=snapshot_seconds,
@@ -201,12 +254,22 @@ class PublishingVerbs:
         if not (mirrors := self._shares.mirrors(Path(path))):
             raise UsageError(f"{path} is not mirrored: name a folder of --mirror, or with `mirror: true`")
         with trio.move_on_after(timeout):
-            await self._shares.scan(Path(path))  # The user may have deleted the files a moment ago.
+            for mirror in mirrors:  # The user may have deleted the files a moment ago.
+                await mirror.next_scan()
+            records = {record for mirror in mirrors for record in mirror.expirable()}
             if dry_run:
-                now = trio.current_time()
-                keys = {record.key.text for names in mirrors for record in names.absences.expirable(now)}
-                return {"expired": [], "would_expire": sorted(keys)}
-            return {"expired": sorted([key for names in mirrors for key in await names.expire_deleted()])}
+                return {"expired": [], "would_expire": sorted({record.key.text for record in records})}
+            engine = self._engine
+            while left := [
+                record for mirror in mirrors for record in mirror.expirable() if record in records
+            ]:
+                with engine.together():
+                    for record in left:  # Without a series, holders do not keep the last one.
+                        engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
+                await trio.sleep(_COPIES_POLL)
+            return {
+                "expired": sorted(old.key.text for old in records if engine.core.query.is_unlisted(old.key))
+            }
         raise TimedOut(f"not all deleted names of {path} have expired yet: see `ringgossip status`")
 
     async def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:

@@ -20,8 +20,7 @@ from ringgossip.kinds import normalise_kind
 from ringgossip.node.engine import Engine
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.results import drain_result, sync_result
-from ringgossip.node.sharing.shares import Shares
-from ringgossip.node.sharing.watcher import flush_all
+from ringgossip.node.sharing.shares import Shares, flush_all
 from ringgossip.node.unindexed import unindexed_last_copies
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.core import Tell
@@ -153,6 +152,8 @@ class SyncVerbs:
             remedy = (
                 "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
             )
+            if any(folder.share.commits for folder in folders):
+                remedy = f"in a mirror with commits, run `ringgossip commit DIR`; elsewhere, {remedy}"
             log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
         dropped = [] if self._engine.closed else await self._shares.dropped.scan()
         if dropped:

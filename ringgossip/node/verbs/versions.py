@@ -224,7 +224,7 @@ class VersionVerbs:
             for found in there
         ]
         if there:
-            warning = "; ".join(filter(None, [there[-1].warning, *about_folder, *steps.unsent_links()]))
+            warning = "; ".join(filter(None, [there[-1].warning, *about_folder]))
             there[-1] = there[-1]._replace(warning=warning)
         there = await self._own_games_in_no_folder(kind, deadline) + there
         unread = self._query.first_read_warning(trio.current_time())

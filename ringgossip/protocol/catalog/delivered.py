@@ -7,6 +7,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.content import folders
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
+from ringgossip.content.named_paths import link_text
 from ringgossip.content.order import position
 from ringgossip.content.pointers import taken_mark, target_of
 from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
@@ -34,7 +35,8 @@ class Content(NamedTuple):
     @classmethod
     def of(cls, record: Record, header: bytes = b"") -> "Content":
         """Return the content of a version."""
-        return cls(record.root.hex(), record.size, record.chunk_size, record.is_folder, "", header.hex())
+        link = link_text(record)
+        return cls(record.root.hex(), record.size, record.chunk_size, record.is_folder, link, header.hex())
 
     @classmethod
     def of_bytes(cls, data: bytes, chunk_size: int = _CHUNK_BYTES) -> "Content":
@@ -114,8 +116,8 @@ class Entry(NamedTuple):
 
     @property
     def is_link(self) -> bool:
-        """Whether the path is, or is about to be, a symlink."""
-        return any(content.target for content in self.contents)
+        """Whether the path is, or is about to be, a symlink to a replica. An author's link is relative."""
+        return any(content.target.startswith("/") for content in self.contents)
 
 
 class Entries(dict[str, Entry]):

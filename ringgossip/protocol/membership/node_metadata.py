@@ -52,6 +52,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # awaits           Takes reports of absent holders (see `replicas/awaiting.py`).
 # history          Answers queries about its trash (see `replicas/recall.py`).
 # leaf             Uses relays, but does not act as one.
+# symlinks         Delivers an author's symlink to a folder as one (`content/named_paths.py`).
 # leaving          Has begun a drain, so no node may rely on its copies.
 # drained          That drain is no mere stop, so repair does not wait for its return.
 # newcomer         Has yet to learn what its cluster has, so its empty catalog proves nothing.
@@ -67,6 +68,7 @@ EMPTY = "empty"
 FORMATS = "formats"
 AWAITS = "awaits"
 HISTORY = "history"
+SYMLINKS = "symlinks"
 LEAF = "leaf"
 LEAVING = "leaving"
 DRAINED = "drained"
@@ -97,6 +99,7 @@ def our_abilities(
         FORMATS,
         AWAITS,
         HISTORY,
+        SYMLINKS,
         JOINED if joined else _ENROLLED,
         f"{_STREAMS}{streams}",
     )

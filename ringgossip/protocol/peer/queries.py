@@ -4,6 +4,8 @@ A query moves no deadline and causes no effect, and its caller must not modify t
 state machine's own method, which has the signature and the documentation; adding one takes one line.
 """
 
+from collections.abc import Iterable
+
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
@@ -14,7 +16,7 @@ from ringgossip.protocol.catalog.newcomers import Contacts
 from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.lateness import Arrears
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import EMPTY, FORMATS, LEAF, max_streams
+from ringgossip.protocol.membership.node_metadata import EMPTY, FORMATS, LEAF, SYMLINKS, max_streams
 from ringgossip.protocol.membership.releases import too_old
 from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
@@ -98,6 +100,7 @@ class Queries(MemberQueries):
         self.steps = m.catalog.steps
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_unlisted = m.catalog.is_unlisted
+        self.knows_own_records = m.retention_rules.may_sign
         self.is_cut_off = m.catalog.cutoffs.ends
         self.may_publish = m.authorship.may_publish
         self.dropped_protections = m.authorship.dropped_protections
@@ -264,6 +267,15 @@ class Queries(MemberQueries):
     def all_members_take_empty_models(self) -> bool:
         """Return whether no living member would refuse an empty file of that kind, as 0.6.0 does."""
         return all(EMPTY in member.facts.abilities for member in self.members() if member.is_live)
+
+    def holders_of_all(self, records: Iterable[Record]) -> list[str]:
+        """Return the other nodes, and the bucket, that each have all these versions or later ones."""
+        holders = [set(self.receipt(record.key, record).holders) for record in records]
+        return sorted(set.intersection(*holders)) if holders else []
+
+    def all_members_take_symlinks(self) -> bool:
+        """Return whether no living member would deliver a symlink as a text file, as 0.7.0 does."""
+        return all(SYMLINKS in member.facts.abilities for member in self.members() if member.is_live)
 
     def all_members_take_any_games_name(self) -> bool:
         """Return whether no living member would refuse games for their suffix, as 0.6.0 does."""

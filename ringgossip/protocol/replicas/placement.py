@@ -4,7 +4,8 @@
 ephemeral node that repair spares from holding games once a non-ephemeral ("lasting") node has them.
 """
 
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import chain, filterfalse
 from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
@@ -105,24 +106,35 @@ class Placement:
         A trainer overwrites `model` and `optimizer`, and vanishes when only `model` has left. The previous
         `model` is then the one that fits the only `optimizer` that there is.
         """
-        has_lost_files = any(key[:2] == record.key[:2] for key in self.fallbacks)
-        return has_lost_files and any(key in self.fallbacks for key in self._rest_of_next_save(record))
+        lost = (key.name for key in self.fallbacks if key[:2] == record.key[:2] and key != record.key)
+        if (first := next(lost, None)) is None or (later := self._in_next_save(record)) is None:
+            return False
+        save = self.save_of(later)
+        return any(name in save.files or name in save.missing for name in chain([first], lost))
 
-    def may_be_of_last_whole_save(self, record: Record) -> bool:
-        """Like `is_of_last_whole_save`, but also true while we cannot know, as just after our start."""
-        newest = filter(None, map(self._catalog.get, self._rest_of_next_save(record)))
-        listed = (file for file in newest if not self._catalog.unlisted(file))
-        return any(not (self.living(self.holders(file)) or self.bucket.serves(file)) for file in listed)
+    def maybe_of_last_whole_save(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield those for which `is_of_last_whole_save` is true, or cannot be known, as after our start."""
+        unheld: dict[Record, list[str]] = {}  # for each file of a save, those of its files without a holder
+        for record in records:
+            if (later := self._in_next_save(record)) is None:
+                continue
+            if later not in unheld:
+                save = self.save_of(later)
+                keys = (record.key._replace(name=name) for name in (*save.files, *save.missing))
+                listed = filterfalse(self._catalog.unlisted, filter(None, map(self._catalog.get, keys)))
+                names = [
+                    file.name
+                    for file in listed
+                    if not (self.living(self.holders(file)) or self.bucket.serves(file))
+                ]
+                unheld |= dict.fromkeys(save.files.values(), names)
+            if any(name != record.name for name in unheld[later]):
+                yield record
 
-    def _rest_of_next_save(self, record: Record) -> list[ArtifactKey]:
-        """Return the other files of the save that has replaced an earlier version here."""
+    def _in_next_save(self, record: Record) -> Record | None:
+        """Return the version that has replaced an earlier one here, if that was of a save."""
         visible = self._versions.visible(record.key)
-        if visible is None or visible == record or not record.life.partners:
-            return []
-        save = self.save_of(visible)
-        return [
-            record.key._replace(name=name) for name in (*save.files, *save.missing) if name != record.name
-        ]
+        return visible if visible != record and record.life.partners else None
 
     def save_of(self, record: Record) -> Members:
         """Return the members of a version's save, among the records that this peer knows."""

@@ -137,6 +137,8 @@ class Undo:
         copies = self.copies()
         self._due = now + _INTERVAL if copies else NEVER
         displaced = self._displaced()
+        aged = [record for record in copies if self._is_too_old(record, now)]
+        too_old = set(aged).difference(self._context.placement.maybe_of_last_whole_save(aged))
         limited = self._kinds_beyond_keep(copies, displaced)
         failed_download = self._largest_failed_download()
         releasable = self._bytes()
@@ -152,7 +154,7 @@ class Undo:
                 break
             if record in displaced:
                 reason = "it has expired"
-            elif self._is_too_old(record, now):
+            elif record in too_old:
                 reason = "the time to undo its replacement has passed"
             elif record.kind in limited or self._context.transfer.quotas.is_short(record):
                 reason = "`keep:` or `quota:` leaves no room for it"
@@ -185,12 +187,14 @@ class Undo:
         last = max(together, key=lambda record: (not is_marker(record), position(record)))
         if last.life.partners:
             save = self._context.placement.save_of(last).files
-            return [record for record in together if record.name in save or save.keys() & partners_of(record)]
+            return [
+                record
+                for record in together
+                if record.name in save or any(name in save for name in partners_of(record))
+            ]
         return [record for record in together if position(last)[0] - position(record)[0] <= _ONE_SAVE]
 
     def _is_too_old(self, record: Record, now: float) -> bool:
-        if self._context.placement.may_be_of_last_whole_save(record):
-            return False
         clock = self._context.clock
         wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
         step = self._ends.get(record.key) or self._versions.visible(record.key) or record

@@ -29,7 +29,7 @@ from ringgossip.simulation.oracle.history import require_history
 from ringgossip.simulation.oracle.ledger import Cause, Machine
 from ringgossip.simulation.oracle.outcome import Outcome
 from ringgossip.simulation.oracle.safety import BUCKET, Oracle, Violation
-from ringgossip.simulation.oracle.saves import ReaderView, SaveHistory
+from ringgossip.simulation.oracle.saves import CommitView, ReaderView, SaveHistory
 from ringgossip.simulation.oracle.slow_nodes import Downloads
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import USER_FOLDER, World
@@ -150,7 +150,11 @@ class Witness:
         for history in judged:
             history.note_pause(self._world.now)
         is_reader = "models" in here.reads and not folder.was_limited
-        return [ReaderView(oracle, folder, history) for history in judged] if is_reader else []
+        return (
+            [(CommitView if history.commits else ReaderView)(oracle, folder, history) for history in judged]
+            if is_reader
+            else []
+        )
 
     def swapped_in(self, node: Node, record: Record, *, is_reported: bool) -> None:
         """Judge a delivery once its batch is in place. `is_reported`: `status` warns of its path."""

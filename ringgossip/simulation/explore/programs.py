@@ -39,6 +39,8 @@ class ProgramDrawing:
         if any("{" in name for name in keys["files"]) and self._chance(0.75):
             keys |= {"keep": self._one((1, 1, 2))} | ({"delete_first": True} if self._chance(0.3) else {})
         kills, ends_at = self._kills(keys)
+        if trainer["share"][0].get("match") == f"{top}/*" and self._chance(0.35):
+            trainer["share"][0]["commits"] = True
         return [{"checkpoints": keys}, *kills], ends_at
 
     def _configure(self, trainer: Data, match: str) -> None:

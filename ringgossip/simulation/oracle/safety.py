@@ -6,6 +6,7 @@ from itertools import dropwhile
 
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import is_committed
 from ringgossip.kinds import KINDS
 from ringgossip.simulation.oracle.ledger import Cause, Ledger, Machine, Version, is_safe, matching
 
@@ -130,6 +131,7 @@ class Oracle:
         )
         later = [one for one in (*since_its_first, *alike) if one.key != record.key]
         is_rotated = record.name not in files and any(files.get(one.key.name) == one.root for one in later)
+        is_rotated |= is_committed(record)  # Its folder may have changed since. `CommitView` judges that.
         is_replaced = any(one.receivers.keys() - {record.origin} for one in later)
         was_safe = self.is_calm and is_safe(ledger.version_of[record].receivers, record.origin)
         if record.kind == "models" and not (is_rotated and (is_replaced or not was_safe)):

@@ -48,6 +48,9 @@ class SaveHistory:
     names: set[str] = field(default_factory=set)
     on_disk: dict[str, bytes | None] = field(default_factory=dict)  # None: cut
     whole: list[list[Written]] = field(default_factory=list)  # the saves that it has finished
+    commits: list[dict[str, bytes]] = field(default_factory=list)  # if it commits: its folder at each
+    unnoticed: set[str] = field(default_factory=set)  # deleted after the last commit, and before a start
+    has_lost_disk: bool = False
     _current: list[Written] = field(default_factory=list)
     _thinner: list[int] = field(default_factory=list)  # how many files each such save had
     _examples: int = 0  # the whole saves that the running peer has seen
@@ -85,6 +88,13 @@ class SaveHistory:
     def peer_started(self) -> None:
         """Note that the author's peer can learn what is usual only from what is still published."""
         self._examples, self._knows_usual = 0, False
+        self.unnoticed.update(
+            name for state in self.commits[-1:] for name in state if name not in self.on_disk
+        )
+
+    def committed(self, state: dict[str, bytes]) -> None:
+        """Note the root of each file at a commit that has succeeded."""
+        self.commits.append(state)
 
     def deleted(self, name: str) -> None:
         """Note that the program has deleted a file."""
@@ -215,3 +225,36 @@ class ReaderView:
                 for file in self._lacking(save):
                     yield self._violation("the last whole save is not delivered", file.name)
                 return
+
+
+class CommitView(ReaderView):
+    """The same for a program that commits. No timing, name or warning excuses anything."""
+
+    def _taken(self, state: Mapping[str, bytes]) -> set[tuple[str, bytes]]:
+        return {
+            (name, root) for name, root in state.items() if not self._is_excused(self._history.contents[root])
+        }
+
+    def require_whole(self, placed: Record, *, is_reported: bool) -> None:
+        if not any(state.get(placed.name) == placed.root for state in self._history.commits):
+            raise self._violation("an uncommitted file was delivered", label(placed))
+
+    def require_replaced(self, removed: Record) -> None:
+        if (removed.name, removed.root) in self._taken(self._history.commits[-1]):
+            raise self._violation("a file was removed that its author still has", label(removed))
+
+    def violations(self) -> Iterator[Violation]:
+        """Yield a violation unless the folder is a committed state: the last, while its author has that."""
+        history = self._history
+        author = self._oracle.machines.get(history.author)
+        is_there = author is not None and author.running and not history.has_lost_disk
+        shown = self._taken({file.name: file.root for file in self._shown})
+        # By the manual, a deletion needs `expire` if the peer has missed it, or was lost before it was due.
+        stay: set[tuple[str, bytes]] = set()
+        for state in history.commits:
+            files = self._taken(state)
+            if files <= shown <= files | stay and (state is history.commits[-1] or not is_there):
+                return
+            stay.update(file for file in files if not is_there or file[0] in history.unnoticed)
+        files_text = ", ".join(f"{file.name} of save {file.attempt + 1}" for file in self._shown)
+        yield self._violation("a folder is not a committed state", files_text or "nothing")

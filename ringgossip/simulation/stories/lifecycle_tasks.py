@@ -30,7 +30,7 @@ class Users:
         self.witness = Witness(world) if story.has_lifecycle else None
         self.users = [User(world, node, self.witness) for node in world.nodes]
         self.chores = [Chores(world, node, user, self.witness) for node, user in zip(world.nodes, self.users)]
-        self.programs = Programs(story, world, self.users, self.witness)
+        self.programs = Programs(story, world, self.users, self.chores, self.witness)
         self._game_ids = count(1)
         if story.has_lifecycle:
             world.before_boot.append(lambda node: world.kernel.after(0.0, self.chores[node.index].start))

@@ -99,6 +99,7 @@ class ShareBlock(FolderBlock):
 
     after: Text = ""
     mirror: Switch = False
+    commits: Switch = False
 
     @model_validator(mode="after")
     def _suits_its_kind(self) -> "ShareBlock":
@@ -106,6 +107,8 @@ class ShareBlock(FolderBlock):
             raise ValueError(f"{self.kind} cannot be pointers: leave out `after`, or write `kind: files`")
         if self.mirror and KINDS[self.kind].has_games:
             raise ValueError(f"{self.kind} cannot be mirrored: leave out `mirror`")
+        if self.commits and (self.after or not self.mirror):
+            raise ValueError("only a mirror has commits: add `mirror: true`, and leave out `after`")
         return self
 
 

@@ -1,5 +1,6 @@
 """The driver's periodic work: scan shared folders, deliver, collect, and notice deleted sources."""
 
+from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Slot
@@ -70,6 +71,12 @@ class Chores:
             self._collect(core)
         self._release_sources(core)
 
+    def commit(self, share: ShareFolder) -> bool:
+        """Commit a mirror if the peer runs; return whether that worked."""
+        if self._folder is None or self._user.core is not self._core:
+            return False
+        return any(mirror.commit() for mirror in self._folder.committed if mirror.share == share)
+
     def drain(self, seconds: float, destroy: bool = False) -> None:
         """Drain the node, together with what its shared folder has not published yet."""
         folder, kernel, index = self._folder, self._world.kernel, self._node.index
@@ -106,6 +113,8 @@ class Chores:
         """Publish what has changed in the shared folder, and withdraw the old names of renamed files."""
         for found in folder.scan():
             self._user.publish_found(found)
+        for mirror in folder.committed:
+            mirror.work()
         for record, end in folder.ends:
             self._user.expire(record, end)
         for record in folder.releases:

@@ -114,7 +114,7 @@ class DeliveryFolder:
     def _place(self, entries: Entries, slot: Slot, rule: DeliverRule, place: PutVersion) -> None:
         record, present = place.record, self.files.get(slot)
         before = entries.get(slot.path, Entry(record.key))
-        placed = Content(record.root.hex(), target="replica" if place.link else "")
+        placed = Content(record.root.hex(), target="/replica" if place.link else "")
         if record != present or place.link != before.is_link:
             entries.put(slot.path, before.after_delivery(record, placed, Signature(record.size, 0, 0, 0)))
         if record == present:

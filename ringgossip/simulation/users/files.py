@@ -33,6 +33,7 @@ class Files:
         self._world = world
         self._node = node
         self.all: dict[Name, File] = {}
+        self.copies: dict[str, File] = {}  # those of commits, by root. Only a journal leads to them.
 
     def time(self, age: float = 0.0) -> int:
         """Return the mtime of a file that this machine wrote `age` seconds ago."""

@@ -1,7 +1,7 @@
 """A program that saves checkpoints of several files, one after the other, and may be killed meanwhile."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
 from string import ascii_lowercase
@@ -25,8 +25,17 @@ class Program:
     """Carries out one `checkpoints` task on one machine, and reports each step to `history`."""
 
     def __init__(
-        self, task: Checkpoints, world: World, index: int, files: Files, history: SaveHistory, random: Random
+        self,
+        task: Checkpoints,
+        world: World,
+        index: int,
+        files: Files,
+        history: SaveHistory,
+        random: Random,
+        commit: Callable[[], bool] | None = None,
     ) -> None:
+        """It calls `commit` after each save, which returns whether that worked."""
+        self._commit = commit
         self.history = history
         self._task = task
         self._world = world
@@ -79,7 +88,18 @@ class Program:
             self._begun = []
             if task.keep is not None:
                 self._rotate(task.keep)
+            if self._commit is not None:
+                self._commit_save(self._commit)
             yield task.every
+
+    def _commit_save(self, commit: Callable[[], bool]) -> None:
+        for name in [name for name, root in self.history.on_disk.items() if root is None]:
+            self._files.delete((_KIND, name))  # What a kill has left would make each commit fail.
+            self.history.deleted(name)
+        found = ((name, self._files.all.get((_KIND, name))) for name in sorted(self.history.names))
+        state: dict[str, bytes] = {name: file.manifest.root for name, file in found if file is not None}
+        if commit():
+            self.history.committed(state)
 
     def _save(self) -> _Steps:
         task = self._task

@@ -6,6 +6,7 @@ that is not cut at once.
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from zlib import crc32
 
 from ringgossip._base.signature import Signature
@@ -18,6 +19,7 @@ from ringgossip.folders.sharing.settling import Marks, PublishedFile, Settling
 from ringgossip.folders.sharing.targets import find_target
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.simulation.users.committed_folder import CommittedFolder
 from ringgossip.simulation.users.files import File
 from ringgossip.simulation.users.mirrored_saves import MirroredSaves
 from ringgossip.simulation.users.user import Found, User
@@ -41,7 +43,13 @@ class SharedFolder:
     ) -> None:
         self._files = user.files
         self._clock = clock
-        self._entries = {_settling(share): ShareRecords(share, core) for share in shares}
+        self._entries = {_settling(share): ShareRecords(share, core) for share in shares if not share.commits}
+        self._shares = shares
+        self.committed = [
+            CommittedFolder(share, user, core, clock, partial(self._found, share))
+            for share in shares
+            if share.commits
+        ]
         self._mirrors = {
             settling: MirroredSaves(settling, records, user, core, clock)
             for settling, records in self._entries.items()
@@ -69,7 +77,7 @@ class SharedFolder:
 
     def _selects(self, share: ShareFolder, name: str) -> bool:
         """Return whether this entry is the first that matches. Stories have no `exclude:`."""
-        shares = (one.share for one in self._entries if one.share.kind == share.kind)
+        shares = (other for other in self._shares if other.kind == share.kind)
         return share is next((one for one in shares if fits(name, one.match)), None)
 
     def _found(self, share: ShareFolder) -> dict[str, Signature]:
@@ -116,10 +124,14 @@ class SharedFolder:
 
     def may_flush_more(self, since: float, deadline: float) -> bool:
         """Return whether a mirror may still publish, by `deadline`, a change from before `since`."""
+        if any(folder.has_unsigned for folder in self.committed):
+            return True
         return any(mirror.can_finish(_unpublished(mirror, since), deadline) for mirror in self._mirrors)
 
     def is_flushed(self, since: float) -> bool:
         """Return whether the mirrors have published all changes from before `since`."""
+        if not all(folder.is_flushed for folder in self.committed):
+            return False
         return not any(mirror.refused or _unpublished(mirror, since) for mirror in self._mirrors)
 
     def old_names(self) -> list[ArtifactKey]:

@@ -3,17 +3,19 @@
 A command on a machine whose peer is down or paused does nothing. `User.results` has what the others answered.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial, update_wrapper
 from typing import Any, NamedTuple
 
+from ringgossip.config import ShareFolder
 from ringgossip.content.order import mirror_series
 from ringgossip.content.pointers import KEPT_VERSIONS, Target
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
+from ringgossip.content.saves import COMMITTED
 from ringgossip.errors import OperationFailed
 from ringgossip.filters import fits
-from ringgossip.folders.mirror.statements import NO_STATEMENT, Statement
+from ringgossip.folders.statements import NO_STATEMENT, Statement
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
@@ -71,6 +73,7 @@ class User:
         self._waiting: dict[tuple[int, Name], list[Callable[[], None]]] = {}
         # By data folder: each file as it was last published.
         self._sources: dict[tuple[bytes, Name], File] = {}
+        self._journals: dict[tuple[bytes, ShareFolder], Mapping[str, Any]] = {}  # of commits; likewise
 
     @property
     def core(self) -> PeerCore | None:
@@ -81,6 +84,14 @@ class User:
         """Return a file as this data folder last published it."""
         return self._sources.get((self._node.disk.store, name))
 
+    def journal(self, share: ShareFolder) -> Mapping[str, Any] | None:
+        """Return what this data folder has stored of a mirror's commits."""
+        return self._journals.get((self._node.disk.store, share))
+
+    def write_journal(self, share: ShareFolder, state: Mapping[str, Any]) -> None:
+        """Replace that, durably."""
+        self._journals[self._node.disk.store, share] = state
+
     def back_up(self) -> Callable[[], None]:
         """Copy the data folder and the files. Return what puts them back on an empty machine."""
         node, copy, files, sources = (
@@ -90,11 +101,12 @@ class User:
             dict(self._sources),
         )
         copy.copy_from(node.disk)
+        journals = dict(self._journals)
         pins = {pin for pin in self._witness.oracle.pins if pin[0] == node.name} if self._witness else set()
 
         def restore() -> None:
             node.disk.copy_from(copy)
-            self._sources = sources
+            self._sources, self._journals = sources, journals
             for name, file in (files | self.files.all).items():
                 self.files.write(name, file)
             if self._witness is not None:
@@ -144,10 +156,11 @@ class User:
         target: Target | None = None,
         statement: Statement = NO_STATEMENT,
         published_at: int = 0,
+        committed: File | None = None,
         then: _Then = _nothing,
     ) -> None:
-        """Publish a file as it is now, if it exists."""
-        file, node = self.files.all.get(name), self._node
+        """Publish a file as it is now, if it exists, or else its `committed` copy."""
+        file, node = committed or self.files.all.get(name), self._node
         if file is None or node.core is None:
             return
         store, turn = node.disk.store, (self._world.kernel.boot(node.index), name)
@@ -156,7 +169,14 @@ class User:
                 self.publish, name, versions=versions, lifetime=lifetime, revive=revive, target=target
             )
             self._waiting[turn].append(
-                partial(again, preexisting=preexisting, restores=restores, offloaded=offloaded, then=then)
+                partial(
+                    again,
+                    preexisting=preexisting,
+                    restores=restores,
+                    offloaded=offloaded,
+                    committed=committed,
+                    then=then,
+                )
             )
             return
         if self._witness is not None:
@@ -189,6 +209,7 @@ class User:
             **file.metadata,
             **facts,
             **statement.label,
+            **({} if committed is None else {COMMITTED: True}),
             **({} if target is None else target.metadata),
         }
         content = (manifest.size, manifest.chunk_size, manifest.root, metadata)
@@ -201,6 +222,7 @@ class User:
             life=life,
             restores=restores,
             scanned=not revive,
+            forced=committed is not None,
         )
         self._world.submit(node.index, replace(draft, begun_again=self._is_begun_again(name, file)), manifest)
 

@@ -49,17 +49,19 @@ class Batch:
         self._ownership = ownership
         self._staging = staging
         self._recovery = recovery
-        self._free: list[Lane] | None = None  # None until a delivery needs a lane
         self._taken: dict[str, Lane] = {}  # by the order's path
         self.rounds = Rounds(folder, ledger)
         self.new_folders = NewFolders(folder)
+        self.failure = ""  # the first path whose copy has failed
         self.reserve = 0  # bytes that copies must leave free; set with the first lane
 
     def recovering(self, order: Order, steps: Steps[bool]) -> Steps[bool]:
         """Run the steps of an order, and clear its lane if they fail."""
         try:
             return (yield from steps)
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, OSError | StoreError):
+                self.failure = self.failure or order.path
             try:
                 if order.path in self._taken:
                     self._recovery.recover([order.path], [self._taken[order.path]])
@@ -69,16 +71,15 @@ class Batch:
 
     def lane(self, order: Order) -> Lane:
         """Return the order's staging paths, which are empty at first."""
-        if self._free is None:
+        if not self._taken:
             self._recovery.recover_all()
             self._staging.prepare()
             if not self._ledger.entries:
                 name_ledger(self._folder, self._data)
             is_same_disk = self._folder.stat().st_dev == self._data.stat().st_dev
             self.reserve = threshold(MIN_FREE_BYTES) if is_same_disk else 0
-            self._free = self._staging.lanes[::-1]
         if order.path not in self._taken:
-            self._taken[order.path] = self._free.pop()
+            self._taken[order.path] = self._staging.lane(len(self._taken))
         return self._taken[order.path]
 
     def label(self, file: Path | int, path: str, entry: Entry) -> None:

@@ -20,6 +20,7 @@ from pathlib import Path
 from ringgossip._base.durable import sync_file
 from ringgossip.content.folders import Listing
 from ringgossip.content.order import is_older, numbers
+from ringgossip.content.saves import is_committed
 from ringgossip.content.steps import numbered_folders
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, may_append
@@ -276,6 +277,9 @@ class Delivery:
             intent = intent._replace(placing=lane.new.lstat().st_ino)
         yield from self._batch.rounds.commit(unsynced, self._path, intent, durable=True)
         if self._order.is_of_a_save:
+            failure = self._batch.failure  # All copies are made by now.
+            if failure and is_committed(self._record):
+                raise Blocked(f"it waits for {failure}, which is of the same commit")
             if self._listing is None:
                 self._batch.new_folders.add(self._path, lane, self._ownership.require_own_parents(self._path))
             yield  # until the other files of the batch are here too
@@ -307,8 +311,8 @@ class Delivery:
             return [staged]
         if not source.path.exists():
             raise SourceChanged(self._record, source.path)
-        if self._order.link:
-            staged.symlink_to(source.path)
+        if self._wanted.target:
+            staged.symlink_to(self._wanted.target)
             return []
         if self._listing is not None:
             copies = copy_unnamed(source.path, staged, self._listing, modified_ns, self._batch.reserve)

@@ -70,7 +70,7 @@ class DeliveryFolder:
     def deliver_all(self, orders: Sequence[Order]) -> list[bool | Exception]:
         """Make each path and its sidecars hold what its order says; return whether that changed anything.
 
-        There may be at most `LANES` orders, for paths that are pairwise `is_independent`. An order that fails
+        The paths must be those of one save, or be pairwise `is_independent`. An order that fails
         has its error returned, and does not affect the others.
         """
         batch = Batch(

@@ -163,7 +163,8 @@ class Ownership:
         entry = self._ledger.entries.get(path)
         if entry is None or not entry.contents:
             return exists(self._folder / path)
-        return self.inspect(path).ours in entry.contents and exists(self._folder / path)
+        is_broken_link = entry.is_link and not exists(self._folder / path)
+        return self.inspect(path).ours in entry.contents and not is_broken_link
 
     def is_torn(self, path: str, signature: Signature | None) -> bool:
         """Return whether an append to this file seems to have been interrupted."""

@@ -84,7 +84,7 @@ class Remover:
         """Delete our content; return False if a program wrote to it, perhaps while it was hashed."""
         self._staging.choose()
         target = self._folder / path
-        aside = self._staging.lanes[0].old
+        aside = self._staging.lane(0).old
         if ours.files is not None:
             intent = self._ledger.entries[path]._replace(displaced=signature.inode, contents=(ours,))
             self._ledger.put(path, intent, durable=True)

@@ -1,20 +1,19 @@
 """Where a delivery is prepared, so that no program finds it unfinished.
 
 That is the data folder if a rename leads from there to the delivery folder, and otherwise a hidden name in
-the delivery folder. A node has a fixed set of staging paths per folder, one lane for each delivery of a
+the delivery folder. A node reuses the same staging paths of a folder, one lane for each delivery of a
 batch, so temporary files cannot pile up. Their names start with `.ringgossip`, which no artifact name may.
 """
 
 import contextlib
 import os
+import re
 import stat
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.storage.files.folders import remove_all
-
-LANES: Final = 64  # the most deliveries in one batch
 
 
 class Lane(NamedTuple):
@@ -29,9 +28,17 @@ class Lane(NamedTuple):
         remove_all(self.old)
 
 
-def _lanes(first: Path) -> list[Lane]:
-    paths = [first, *(first.with_suffix(f".{number}.tmp") for number in range(1, LANES))]
-    return [Lane(path, path.with_suffix(".old")) for path in paths]
+def _lane(first: Path, number: int) -> Lane:
+    path = first.with_suffix(f".{number}.tmp") if number else first
+    return Lane(path, path.with_suffix(".old"))
+
+
+def _used_lanes(first: Path) -> list[Lane]:
+    is_lane = re.compile(rf"{re.escape(first.stem)}(?:\.([0-9]+))?\.(?:tmp|old)").fullmatch
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+        matches = filter(None, (is_lane(entry.name) for entry in os.scandir(first.parent)))
+        return [_lane(first, number) for number in sorted({int(match[1] or 0) for match in matches})]
+    return []
 
 
 class Staging:
@@ -39,10 +46,14 @@ class Staging:
 
     def __init__(self, folder: Path, ledger: Path, node: str) -> None:
         self._folder = folder
-        self._inside = _lanes(folder / f".ringgossip-{hash_bytes(node.encode())[:4].hex()}.tmp")
-        self._outside = _lanes(ledger.with_suffix(".tmp"))
+        self._inside = folder / f".ringgossip-{hash_bytes(node.encode())[:4].hex()}.tmp"
+        self._outside = ledger.with_suffix(".tmp")
         self._probed: tuple[int, int, int] | None = None  # the folder's device, inode and mode at that time
-        self.lanes = self._inside
+        self._first = self._inside
+
+    def lane(self, number: int) -> Lane:
+        """Return the staging paths of a batch's delivery with this number."""
+        return _lane(self._first, number)
 
     def prepare(self) -> None:
         """Create the delivery folder, and choose the staging paths for it."""
@@ -53,7 +64,9 @@ class Staging:
         """Choose the staging paths, unless that is done for the folder as it is now."""
         found = self._folder.stat()
         if self._probed != (found.st_dev, found.st_ino, found.st_mode):
-            self.lanes = self._outside if not self._hands_down(found) and self._can_rename() else self._inside
+            self._first = (
+                self._outside if not self._hands_down(found) and self._can_rename() else self._inside
+            )
             self._probed = found.st_dev, found.st_ino, found.st_mode
 
     def _hands_down(self, found: os.stat_result) -> bool:
@@ -66,13 +79,13 @@ class Staging:
     def _can_rename(self) -> bool:
         # Equal devices are not enough: a rename cannot leave a bind mount either.
         try:
-            probe = self._outside[0].old
+            probe = _lane(self._outside, 0).old
             probe.touch()
-            probe.rename(self._inside[0].old).unlink()
+            probe.rename(_lane(self._inside, 0).old).unlink()
         except OSError:
             return False
         return True
 
     def used(self) -> list[Lane]:
         """Return the lanes that hold something, perhaps from an earlier process."""
-        return [lane for lane in (*self._outside, *self._inside) if any(map(os.path.lexists, lane))]
+        return _used_lanes(self._outside) + _used_lanes(self._inside)

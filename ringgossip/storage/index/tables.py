@@ -421,6 +421,15 @@ def source(database: sqlite3.Connection, kind: str, path: str) -> SourceRow | No
     return SourceRow(bytes(row[0]), bytes(row[1]), facts, tuple(warnings))
 
 
+def move_source(database: sqlite3.Connection, kind: str, old: str, new: str, state: bytes) -> None:
+    update = "UPDATE OR REPLACE sources SET path = ?, signature = ? WHERE kind = ? AND path = ?"
+    database.execute(update, (new, state, kind, old))
+
+
+def drop_sources(database: sqlite3.Connection, kind: str, paths: list[str]) -> None:
+    database.executemany("DELETE FROM sources WHERE kind = ? AND path = ?", [(kind, path) for path in paths])
+
+
 def published_sources(database: sqlite3.Connection, kind: str, folder: str) -> dict[str, PublishedFile]:
     """Return the files below `folder` that are published under their relative path, by that name."""
     query = """SELECT name, signature, root, found FROM publications JOIN sources USING (kind, path)

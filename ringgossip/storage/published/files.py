@@ -108,6 +108,17 @@ class FileReader:
             remove(temporary)
         return SourceRead(place, self._rows.remember(rules, path, before.pack(), place, Inspection()))
 
+    def read_link(self, rules: Kind, path: Path, folder: str) -> SourceRead:
+        """Publish a symlink to a folder, as a file that names it."""
+        before = Signature.of(path.lstat())
+        temporary = self.temporary_path()
+        try:
+            with temporary.open("x+b", buffering=0) as file:
+                place = self.adopt(temporary, file.fileno(), file.write(folder.encode()), rules.chunk_size)
+        finally:
+            remove(temporary)
+        return SourceRead(place, self._rows.remember(rules, path, before.pack(), place, Inspection()))
+
     def adopt(self, temporary: Path, fd: int, size: int, chunk_size: int) -> Place:
         """Hash a file that we have written at a `temporary_path`, and keep it as our copy."""
         manifest = Manifest(size, chunk_size, hash_file(partial(read_at, fd), size, chunk_size))

@@ -84,17 +84,20 @@ class Publishing:
         # Not resolved: a retargeted symlink counts as the same source with new content.
         path = path.absolute()
         require_plain_path(path)
+        readable = Path(reading.moved_to or path)
         try:
             if is_folder_name(name):
-                taken = self._folders.read(rules, path, progress, inside)
-            elif self._needs_snapshot(rules, path, name, reading):
+                taken = self._folders.read(rules, readable, progress, inside)
+            elif reading.link_to:
+                taken = self._files.read_link(rules, path, reading.link_to)
+            elif self._needs_snapshot(rules, readable, name):
                 taken = self._databases.read(rules, path, name, progress, inside, recycle, reading)
             elif rules.live:
                 taken = self._growing.read(rules, path, name, progress, inside, recycle, reading)
             elif reading.as_far_as_written:
                 taken = self._files.read_log(rules, path, inside)
             else:
-                taken = self._files.read(rules, path, progress, inside, reading)
+                taken = self._files.read(rules, readable, progress, inside, reading)
             displaced = self._unsigned.retain(kind, name, str(path), taken)
         except OSError as problem:
             raise store_error(problem, f"{path} cannot be prepared") from None
@@ -144,10 +147,10 @@ class Publishing:
             self._unsigned.release(waiting.place)
         return Prepared(kind, name, size, chunk_size, place.root, with_facts(metadata, facts), source="")
 
-    def _needs_snapshot(self, rules: Kind, path: Path, name: str, reading: Reading) -> bool:
+    def _needs_snapshot(self, rules: Kind, path: Path, name: str) -> bool:
         """Return whether a file is read as an SQLite database, instead of byte by byte."""
         if rules.has_games:
-            return not self._is_lines(rules, Path(reading.moved_to or path), name)
+            return not self._is_lines(rules, path, name)
         if not is_database_file(path):
             return False
         found = Signature.of(path.stat())
@@ -243,15 +246,16 @@ def _stall_note(seconds: float) -> tuple[str, ...]:
 
 def _times_and_sizes(path: Path, reading: Reading, place: Place, live: bool) -> list[tuple[int, int]]:
     """Return (mtime, size) of a source: of each file of a folder, or of a database and its WAL."""
+    path = Path(reading.moved_to or path)
     if place.listing is not None:
         files = [f"{path}/{entry.path}" for entry in place.listing.entries if entry.is_file]
     elif place.kind is PlaceKind.USER:
         return [(place.signature.mtime, place.size)]
     else:
-        path = Path(reading.moved_to or path)
         files = [str(path), reading.stray_wal or f"{path.resolve()}-wal"] if live else [str(path)]
     states = []
     for file in files:
         with contextlib.suppress(OSError):
-            states.append(os.stat(file))  # noqa: PTH116  A folder may have 100,000 files.
+            # A folder may have 100,000 files.
+            states.append(os.stat(file, follow_symlinks=not reading.link_to))  # noqa: PTH116
     return [(state.st_mtime_ns, state.st_size) for state in states]

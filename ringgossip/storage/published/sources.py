@@ -35,7 +35,7 @@ class Sources:
         for place in holdings.table.all_places():
             for record in place.records:
                 if record.store == store:
-                    self._add(record, published.get((record.kind, record.name)))
+                    self.watch(record, published.get((record.kind, record.name)))
 
     def path_of(self, record: Record) -> str | None:
         """Return the path from which we last published this name."""
@@ -43,9 +43,10 @@ class Sources:
 
     def published(self, record: Record) -> None:
         """Watch the source of a version whose record was just written."""
-        self._add(record, self.path_of(record))
+        self.watch(record, self.path_of(record))
 
-    def _add(self, record: Record, path: str | None) -> None:
+    def watch(self, record: Record, path: str | None) -> None:
+        """Watch this source of a version that we hold."""
         place = self._holdings.table.version(record)
         if place is not None and place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) and path is not None:
             with self._lock:

@@ -1,6 +1,7 @@
 """What the records of one save state about each other (`content/saves.py`, `content/shards.py`)."""
 
 from collections.abc import Collection, Iterable, Mapping
+from itertools import filterfalse
 from typing import Final, NamedTuple
 
 from ringgossip.content.pointers import KEPT_VERSIONS, MAX_POINTER_BYTES, Target
@@ -39,12 +40,22 @@ class SaveStatements:
     ) -> dict[str, Statement]:
         """Return them by name. `earlier` have left before. `may_be_older` may turn out to be leftovers."""
         changed = [file for file in files if self._gets_a_version(file) and file.name not in may_be_older]
+        return self._of(files, changed, earlier)
+
+    def of_commit(self, files: list[SavedFile], earlier: Iterable[str]) -> dict[str, Statement]:
+        """Like `of`, for files that all get a version. Readers may have those whose content is the same."""
+        same = {file.name: None for file in files if (own := self._own(file.name)) and own.root == file.root}
+        return self._of(files, [file for file in files if file.name not in same], [*same, *earlier])
+
+    def _of(
+        self, files: list[SavedFile], changed: list[SavedFile], earlier: Iterable[str]
+    ) -> dict[str, Statement]:
         sent = [SavedFile.of(record) for record in filter(None, map(self._own, earlier))]
         contents = {file.name: file for file in files}
         labels = {name: self._label(name, contents) for name in contents if name.endswith(INDEXES)}
         relabelled = [name for name, label in labels.items() if self._is_new_label(name, label, changed)]
-        members = list(dict.fromkeys([*sent, *changed, *(contents[name] for name in relabelled)]))
-        partners = pack_save(members)
+        known = list(dict.fromkeys([*sent, *(contents[name] for name in relabelled)]))
+        partners = pack_save(changed, list(filterfalse(set(changed).__contains__, known)))
         has_new_name = any(self._own(file.name) is None for file in changed)
         statements = {}
         for name, _, size in files:

@@ -1,0 +1,369 @@
+"""A mirror with `commits: true`: what a commit contains, when it is signed, and when its deletions count.
+
+The program says when its save is complete, so nothing here looks at pauses, writers or usual files. A commit
+covers one *scope*: the folder, or a subfolder. It goes through these states:
+
+| state | until |
+|---|---|
+| waiting: copied, checked and stored | no earlier commit of its scope is in transit |
+| sent: signed as one save (`content/saves.py`) | other machines have all its files |
+| arrived | its deleted names have ended |
+
+A commit is merged into the one that waits. So on a slow link each commit that starts does arrive, those in
+between are skipped, and the author keeps at most two. The driver stores `to_json` before it answers a commit.
+"""
+
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from heapq import nlargest
+from itertools import filterfalse
+from typing import Any, Final, NamedTuple
+
+from ringgossip._base.signature import Signature
+from ringgossip.content.catalog import Unlisted
+from ringgossip.content.order import folders_above, pattern_of
+from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.saves import MAX_NAMED, MAX_SAVE_FILES, is_committed
+from ringgossip.content.steps import Step
+from ringgossip.folders.endings import Replaced, end_of, is_protected
+from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.replicas.copies import Purpose
+
+_NEXT_REQUEST: Final = 3.0  # seconds in which a node that downloads a commit goes on to its next file
+
+
+class FileState(NamedTuple):
+    """A file, a whole folder or a symlink, as a scan or a commit has found it."""
+
+    signature: Signature
+    modified_ns: int
+    link_to: str = ""  # the folder of the mirror that a symlink leads to
+    copy: str = ""  # the driver's name for its private copy
+    is_growing: bool = False  # It had a writer, so that copy has only its beginning.
+
+
+@dataclass(eq=False, slots=True)
+class Commit:
+    """The changes in one scope, until they are signed."""
+
+    scope: str  # with its slash; empty for the whole folder
+    files: dict[str, FileState]
+    deleted: set[str]
+    made_at: int = 0  # Unix milliseconds
+    is_being_signed: bool = False
+
+
+@dataclass(slots=True)
+class Sent:
+    """The last signed commit of a scope, with what earlier ones have left undone."""
+
+    names: list[str] = field(default_factory=list)
+    unsent: dict[str, None] = field(default_factory=dict)  # those that no other machine is known to have
+    deleted: dict[str, tuple[int, Replaced]] = field(
+        default_factory=dict
+    )  # with the version's `published_at`
+    signed_at: float = -math.inf
+    moved_at: float = -math.inf  # when one of its files was last signed, being sent, or confirmed
+
+
+def overlaps(path: str, other: str) -> bool:
+    """Return whether two scopes or names are the same, or one is a folder with the other in it."""
+    outer, inner = sorted((path, other), key=len)
+    return inner == outer or (outer[-1:] in ("", "/") and inner.startswith(outer))
+
+
+class Commits:
+    """The commits of one `share:` entry."""
+
+    def __init__(self, kind: str, core: PeerCore) -> None:
+        self._kind = kind
+        self._node = core.name
+        self._query = core.query
+        self.committed: dict[str, FileState] = {}  # each file as its last commit has found it
+        self.waiting: list[Commit] = []
+        self.sent: dict[str, Sent] = {}  # by scope; the latest is last
+        self._seen: set[str] = set()  # in the folder since the start, so their absence is a deletion
+        self._only_here: set[str] = set()  # new names since the start that have reached no other machine
+
+    def _record(self, name: str) -> Record | None:
+        return self._query.record(ArtifactKey(self._kind, self._node, name))
+
+    def listed(self, name: str) -> Record | None:
+        """Return our record of a name, unless it has ended."""
+        record = self._record(name)
+        return None if record is None or self._query.unlisted(record) else record
+
+    def is_copied(self, record: Record) -> bool:
+        """Return whether another machine or the bucket has a version."""
+        return self._query.is_safe(record, Purpose.ROTATION)
+
+    # --- what a commit contains -------------------------------------------------------------------
+
+    def changes(self, scope: str, found: Mapping[str, FileState]) -> Commit:
+        """Take a scan of a scope, and return what differs from the last commits."""
+        for name, file in found.items():
+            self._adopt(name, file)
+        self._seen.update(found)
+        unsigned = {name for commit in self.waiting for name in commit.files}
+        missing = {name for name in self._seen.difference(found) if overlaps(scope, name)}
+        gone = {name for name in missing if name not in unsigned and self.listed(name) is None}
+        self._forget(gone)
+        changed = {
+            name: file
+            for name, file in found.items()
+            if self._differs(name, file) or (name not in unsigned and self._is_lost(name))
+        }
+        return Commit(scope, changed, {name for name in missing - gone if not self._is_protected(name)})
+
+    def _adopt(self, name: str, file: FileState) -> None:
+        """Take a file as committed if its size and time show that, and its inode and ctime cannot.
+
+        A volume may have other inodes after a restart. And `publish`, or a run without commits, notes none.
+        """
+        if not self._differs(name, file):
+            return
+        last, record = self.committed.get(name), self.listed(name)
+        known = set()
+        if last is not None and name not in self._seen:
+            known.add((last.signature.size, last.modified_ns))
+        if record is not None and (not is_committed(record) or (last is None and name not in self._seen)):
+            known.add((record.size, record.life.modified_ns))
+        if (file.signature.size, file.modified_ns) in known and not self.is_deleted(name):
+            self.committed[name] = file
+
+    def _differs(self, name: str, file: FileState) -> bool:
+        last = self.committed.get(name)
+        return last is None or (last.signature, last.link_to) != (file.signature, file.link_to)
+
+    def _is_lost(self, name: str) -> bool:
+        """Return whether the cluster lacks a committed file, although no rule or command has ended it."""
+        record = self._record(name)
+        if record is None:
+            return True
+        if unlisted := self._query.unlisted(record):
+            is_taken_for_gone = self._query.is_cut_off(record) and not (
+                record.withdrawn or record.life.newest
+            )
+            return unlisted is Unlisted.RETIRED or is_taken_for_gone
+        return not self._query.holds(record) and self._query.is_lost(record)
+
+    def _is_protected(self, name: str) -> bool:
+        record = self.listed(name)
+        return record is not None and is_protected(self._query, record)
+
+    def is_deleted(self, name: str) -> bool:
+        """Return whether a commit has deleted a name, and that has yet to take effect."""
+        is_waiting = any(name in commit.deleted for commit in self.waiting)
+        return is_waiting or any(name in sent.deleted for sent in self.sent.values())
+
+    def _forget(self, names: Collection[str]) -> None:
+        self._seen.difference_update(names)
+        for name in names:
+            self.committed.pop(name, None)
+
+    # --- when it is signed ------------------------------------------------------------------------
+
+    def add(self, commit: Commit, now: float) -> Commit:
+        """Take a commit whose files are copied and checked; return it, or the one that it has joined."""
+        self.committed |= commit.files
+        self._forget(commit.deleted)
+        commit.made_at = int(1000 * self._query.wall(now))
+        for last in self.waiting_in(commit.scope)[-1:]:
+            files = {
+                name: file for name, file in last.files.items() if name not in commit.deleted
+            } | commit.files
+            if last.scope == commit.scope and not last.is_being_signed and len(files) <= MAX_SAVE_FILES:
+                last.files, last.made_at = files, commit.made_at
+                last.deleted = last.deleted.difference(files) | commit.deleted
+                return last
+        self.waiting.append(commit)
+        return commit
+
+    def waiting_in(self, scope: str) -> list[Commit]:
+        """Return the unsigned commits that overlap a scope, the oldest first."""
+        return [commit for commit in self.waiting if overlaps(scope, commit.scope)]
+
+    def _sent_in(self, scope: str) -> list[Sent]:
+        return [sent for other, sent in self.sent.items() if overlaps(scope, other)]
+
+    def take_due(self, now: float) -> list[Commit]:
+        """Return the commits to sign now. The driver calls `signed` or `refused` for each."""
+        due = []
+        for commit in self.waiting:
+            first, *later = self.waiting_in(commit.scope)
+            if (
+                commit is first
+                and not commit.is_being_signed
+                and (later or not self.is_in_transit(commit.scope, now))
+            ):
+                commit.is_being_signed = True
+                due.append(commit)
+        return due
+
+    def is_in_transit(self, scope: str, now: float) -> bool:
+        """Return whether a node is downloading the first copy of a commit, or is about to."""
+        is_moving = any(sent.unsent and now < sent.moved_at + _NEXT_REQUEST for sent in self._sent_in(scope))
+        return is_moving and self._query.has_receiver(self._kind)
+
+    def earlier(self, commit: Commit) -> list[str]:
+        """Return the files of earlier commits that have yet to leave. Readers must get them first."""
+        names = (name for sent in self._sent_in(commit.scope) for name in sent.unsent)
+        staying = (name for name in names if name not in commit.files and name not in commit.deleted)
+        return [name for name in staying if overlaps(commit.scope, name)]
+
+    def in_the_way(self, commit: Commit) -> list[tuple[Record, Life]]:
+        """Return the deleted names that must end first, because a file has become a folder or the reverse."""
+        paths = {name.removesuffix("/") + "/" for name in commit.files}
+        folders = {folder for name in commit.files for folder in folders_above(name)}
+        deleted = commit.deleted.union(*(sent.deleted for sent in self.sent.values())).difference(
+            commit.files
+        )
+        taken = paths | folders
+        names = (
+            name
+            for name in sorted(deleted)
+            if name.removesuffix("/") + "/" in taken or not paths.isdisjoint(folders_above(name))
+        )
+        records = filter(None, (self.listed(name) for name in names if not self._is_protected(name)))
+        return [(record, end_of(record, Replaced.BY_NOTHING, ())) for record in records]
+
+    def signed(self, commit: Commit, now: float) -> None:
+        """Note that all files of a commit have their records."""
+        self.waiting.remove(commit)
+        names = [*commit.files, *self.earlier(commit)]
+        for other in self._sent_in(commit.scope):
+            other.deleted = {name: end for name, end in other.deleted.items() if name not in commit.files}
+        sent = self.sent[commit.scope] = self.sent.pop(commit.scope, Sent())
+        sent.names, sent.unsent = names, dict.fromkeys(names)
+        sent.signed_at = sent.moved_at = now
+        records = filter(None, map(self.listed, commit.files))
+        added = {record.name for record in records if record.sequence == record.life.since + 1}
+        self._only_here = self._only_here.difference(commit.files) | added
+        patterns = set(map(pattern_of, added))
+        otherwise = Replaced.BY_OTHER_NAMES if added else Replaced.BY_NOTHING
+        for record in filter(None, map(self.listed, sorted(commit.deleted))):
+            how = Replaced.BY_PATTERN if pattern_of(record.name) in patterns else otherwise
+            sent.deleted[record.name] = record.life.published_at, how
+
+    def refused(self, commit: Commit) -> None:
+        """Make the changes of a commit uncommitted again, with those of the commits that build on it."""
+        later = self.waiting[self.waiting.index(commit) :]
+        for void in (other for other in later if overlaps(commit.scope, other.scope)):
+            self.waiting.remove(void)
+            self._forget(void.files)
+            self._seen.update(void.files, void.deleted)
+
+    # --- when it has arrived ----------------------------------------------------------------------
+
+    def recount(self, now: float) -> None:
+        """Note which files other machines have by now. Call this before any decision."""
+        for sent in self.sent.values():
+            unsent = list(filterfalse(self.is_copied, filter(None, map(self.listed, sent.unsent))))
+            names = dict.fromkeys(record.name for record in unsent)
+            if len(names) < len(sent.unsent) or any(self._query.is_pulled(record.root) for record in unsent):
+                sent.moved_at = now
+            self._only_here -= sent.unsent.keys() - names.keys()
+            sent.unsent = names
+
+    def has_arrived(self, scope: str) -> bool:
+        """Return whether other machines have all that was committed in a scope."""
+        return not self.waiting_in(scope) and not any(sent.unsent for sent in self._sent_in(scope))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether there is nothing to do until the next commit."""
+        return not self.waiting and not any(sent.unsent or sent.deleted for sent in self.sent.values())
+
+    def records_in(self, scope: str) -> list[Record]:
+        """Return our listed versions of the committed files in a scope."""
+        return list(filter(None, (self.listed(name) for name in self.committed if overlaps(scope, name))))
+
+    def ends(self) -> list[tuple[Record, Life]]:
+        """Return the names to end now. Each is returned until its end is signed."""
+        ends = [end for scope, sent in self.sent.items() for end in self._ends_of(scope, sent)]
+        for scope in [scope for scope, sent in self.sent.items() if not (sent.unsent or sent.deleted)][:-1]:
+            del self.sent[scope]
+        return ends
+
+    def _ends_of(self, scope: str, sent: Sent) -> Iterator[tuple[Record, Life]]:
+        names = [name for name in sent.deleted if not sent.unsent or self._has_reached_nobody(name)]
+        if not names or any(commit.is_being_signed for commit in self.waiting_in(scope)):
+            return
+        # A reader removes a file once it has the successors. A commit that only deletes names what it leaves.
+        staying = list(filter(None, map(self.listed, sent.names))) or self.records_in(scope)
+        successors = nlargest(MAX_NAMED, staying, key=lambda record: (record.life.published_at, record.size))
+        for name in names:
+            published_at, how = sent.deleted[name]
+            record = self.listed(name)
+            if record is None or record.life.published_at != published_at or self._is_protected(name):
+                del sent.deleted[name]
+                self._only_here.discard(name)
+            elif successors and not self._awaits_other_machines(record, successors):
+                yield record, end_of(record, how, successors)
+
+    def _has_reached_nobody(self, name: str) -> bool:
+        """Such a file ends at once. A trainer that is alone for a day would keep every checkpoint."""
+        record = self.listed(name)
+        if record is None:
+            return True
+        return name in self._only_here and not (self.is_copied(record) or self._query.is_pulled(record.root))
+
+    def joint_step(self, record: Record) -> Step | None:
+        """Return the step of several machines that a file is in."""
+        step = self._query.steps.of(record)
+        return step if step is not None and (step.is_joint or step.lacks_files) else None
+
+    def _awaits_other_machines(self, record: Record, successors: list[Record]) -> bool:
+        """Rule 7: if each machine ended its share alone, the loss of one would leave halves of two steps."""
+        step = self.joint_step(record)
+        if step is None or any(new.name.startswith(step.folder) for new in successors):
+            return False
+        later = self._query.steps.replacing(step, successors)
+        return not any(all(map(self.is_copied, other.saved)) for other in later)
+
+    # --- across restarts --------------------------------------------------------------------------
+
+    def to_json(self) -> dict[str, Any]:
+        """Return a copy of what has to outlast a restart."""
+        waiting = [
+            {
+                "scope": commit.scope,
+                "files": dict(commit.files),
+                "deleted": sorted(commit.deleted),
+                "made_at": commit.made_at,
+            }
+            for commit in self.waiting
+        ]
+        sent = {
+            scope: {
+                "names": sent.names,
+                "deleted": {name: (at, how.name) for name, (at, how) in sent.deleted.items()},
+            }
+            for scope, sent in self.sent.items()
+        }
+        return {"committed": dict(self.committed), "waiting": waiting, "sent": sent}
+
+    def restore(self, stored: Mapping[str, Any]) -> None:
+        """Load the result of `to_json`. A commit whose signing was interrupted is signed again, whole."""
+        self.committed = _read_files(stored["committed"])
+        for scope, row in stored["sent"].items():
+            deleted = {name: (at, Replaced[how]) for name, (at, how) in row["deleted"].items()}
+            self.sent[scope] = Sent(row["names"], dict.fromkeys(row["names"]), deleted)
+        for row in stored["waiting"]:
+            self.waiting.append(
+                Commit(row["scope"], _read_files(row["files"]), set(row["deleted"]), row["made_at"])
+            )
+
+    def is_outdated(self, commit: Commit) -> bool:
+        """Return whether a restored commit is older than what a run without it has published since.
+
+        The peer ran without `commits` meanwhile, or its data folder has come back from a backup.
+        """
+        ours = filter(None, map(self._record, commit.files))
+        later = (record for record in ours if record.life.published_at > commit.made_at)
+        return any(record.life.modified_ns > commit.files[record.name].modified_ns for record in later)
+
+
+def _read_files(rows: Mapping[str, Iterable[Any]]) -> dict[str, FileState]:
+    return {name: FileState(Signature(*signature), *rest) for name, (signature, *rest) in rows.items()}

@@ -1,0 +1,175 @@
+"""What one mirror keeps in `commits/` of the data folder: its journal, and private copies of committed files.
+
+The store serves such a copy as it does a user's file, so only `tidy` deletes one. Everything here blocks.
+"""
+
+import errno
+import json
+import os
+import sqlite3
+from collections.abc import Collection, Mapping
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from ringgossip._base.descriptors import open_fd
+from ringgossip._base.signature import Signature
+from ringgossip.config import ShareFolder
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.kinds.games import open_reading, size_with_wal
+from ringgossip.errors import ArtifactRefused
+from ringgossip.folders.commits import FileState
+from ringgossip.identity.files import PRIVATE, write_atomic
+from ringgossip.node.commits.listing import folder_state
+from ringgossip.storage.files.disk import clone, copy_range, set_mtime, sync_folder
+from ringgossip.storage.files.folders import remove_all, scan
+from ringgossip.storage.files.group_sync import GroupSync
+from ringgossip.storage.files.openers import has_writer
+from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, is_database_file
+from ringgossip.storage.published.opening import open_source
+from ringgossip.storage.store import Store
+
+COMMITS: Final = "commits"  # the subfolder of the data folder
+PREFIX_BYTES: Final = 4  # A copy is named after its commit, in hex, its number there, and its file.
+_ATTEMPTS: Final = 3  # to copy a file that is rewritten all the time, such as a heartbeat
+
+
+class Copies:
+    """The files of one `share:` entry. Methods raise `OSError`."""
+
+    def __init__(self, share: ShareFolder, store: Store) -> None:
+        entry = f"{share.kind} {share.folder.absolute()} {share.match}"
+        self.folder = store.data / COMMITS / hash_bytes(os.fsencode(entry))[:8].hex()
+        self.journal = self.folder.with_suffix(".json")
+        self._share = share
+        self._store = store
+
+    def read_journal(self) -> Any:
+        """Return what was last written; None if nothing was. Also raises `ValueError`."""
+        with suppress(FileNotFoundError):
+            return json.loads(self.journal.read_bytes())
+        return None
+
+    def write_journal(self, state: Mapping[str, Any]) -> None:
+        """Replace the journal, durably."""
+        write_atomic(self.journal, json.dumps(state).encode(), PRIVATE)
+
+    def make(self, files: Mapping[str, FileState], prefix: str) -> dict[str, FileState]:
+        """Copy files durably, and return the state that each copy has. Also raises `ArtifactRefused`.
+
+        A file that does not fit gets no `copy`. One that has vanished since the scan is left out.
+        """
+        if not self.folder.exists():
+            self.folder.mkdir(parents=True, exist_ok=True)
+            sync_folder(self._store.data)
+        is_same_disk = self.folder.stat().st_dev == self._share.folder.stat().st_dev
+        next_save = sum(file.signature.size for file in files.values()) if is_same_disk else 0
+        copied = {}
+        for number, name in enumerate(sorted(files, key=lambda name: files[name].signature.size)):
+            source = self._share.folder / name
+            target = self.folder / f"{prefix}-{number}-{source.name}"
+            try:
+                copied[name] = self._copy(name, files[name], target, next_save)._replace(copy=target.name)
+            except (OSError, ArtifactRefused) as error:
+                remove_all(target)
+                if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
+                    copied[name] = files[name]
+                elif os.path.lexists(source):
+                    raise
+        self._sync([self.folder / file.copy for file in copied.values() if file.copy])
+        return dict(sorted(copied.items(), key=lambda item: item[1].modified_ns))
+
+    def _copy(self, name: str, file: FileState, target: Path, spare: int) -> FileState:
+        source = self._share.folder / name
+        if file.link_to:
+            target.write_bytes(file.link_to.encode())
+        elif name.endswith("/"):
+            return self._copy_folder(source, target, spare)
+        elif is_database_file(source) and _may_be_open(source):
+            self._require_room(size_with_wal(source), spare)
+            _back_up(source, target)
+            file = file._replace(is_growing=True)
+        else:
+            return self._copy_file(source, target, spare)
+        set_mtime(target, file.modified_ns)
+        return file
+
+    def _copy_file(self, source: Path, target: Path, spare: int) -> FileState:
+        for _ in range(_ATTEMPTS):
+            with ExitStack() as stack:
+                fd, before = open_source(source, self._share.folder)
+                stack.callback(os.close, fd)
+                copy = stack.enter_context(target.open("wb", buffering=0)).fileno()
+                if clone(fd, copy):
+                    os.ftruncate(copy, before.size)
+                else:
+                    self._require_room(before.size, spare)
+                    copy_range(fd, 0, before.size, copy, 0)
+                after = Signature.of(os.fstat(fd))
+            if after.same_file(before) or after.has_grown_from(before):
+                set_mtime(target, before.mtime)
+                is_growing = after.size > before.size or bool(has_writer(source))
+                return FileState(before, max(0, before.mtime), is_growing=is_growing)
+        raise ArtifactRefused(f"{source} is being rewritten: commit when its writer is done")
+
+    def _copy_folder(self, source: Path, target: Path, spare: int) -> FileState:
+        before = folder_state(self._share, source)
+        if before is None:
+            raise ArtifactRefused(f"{source} is being deleted: commit when that is done")
+        for entry, _ in scan(source):
+            path = target / entry.path
+            (path if entry.is_folder else path.parent).mkdir(parents=True, exist_ok=True)
+            if entry.target:
+                path.symlink_to(entry.target)
+            elif entry.is_file:
+                self._copy_file(source / entry.path, path, spare)
+        return before
+
+    def _require_room(self, size: int, spare: int) -> None:
+        """Our copies must not make the program's next save fail. A log is no danger, and needs a copy."""
+        is_small = size * 100 < spare
+        if size + (0 if is_small else spare) > self._store.room():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def _sync(self, copies: list[Path]) -> None:
+        inner = (
+            path for copy in copies if copy.is_dir() for path in copy.rglob("*") if not path.is_symlink()
+        )
+        paths = [*inner, *copies, self.folder]
+        group = GroupSync(self.folder, len(paths))
+        for path in paths:
+            with open_fd(path, os.O_RDONLY | os.O_CLOEXEC) as fd:
+                group.sync(fd)
+
+    def names(self) -> list[str]:
+        """Return the names of all copies."""
+        with suppress(FileNotFoundError):
+            return [entry.name for entry in os.scandir(self.folder)]
+        return []
+
+    def tidy(self, names: Collection[str]) -> None:
+        """Delete those of these copies that no version is served from."""
+        for path in self._store.release_sources(self._share.kind, {self.folder / name for name in names}):
+            remove_all(path)
+
+
+def of_other_entries(data: Path, ours: Collection[Path]) -> list[Path]:
+    """Return the folders with copies that no entry of this run looks after."""
+    return sorted({copy.parent for copy in (data / COMMITS).glob("*/*")}.difference(ours))
+
+
+def _may_be_open(database: Path) -> bool:
+    has_journal = any(os.path.lexists(f"{database.resolve()}{suffix}") for suffix in JOURNAL_SUFFIXES)
+    return has_journal or has_writer(database) is not False
+
+
+def _back_up(database: Path, target: Path) -> None:
+    """Copy a committed state of a database, such as that of a sweep beside its checkpoints."""
+    try:
+        with closing(open_reading(database)) as source, closing(sqlite3.connect(target)) as copy:
+            source.execute("BEGIN")  # `backup` itself would wait for a lock without a timeout.
+            source.execute("SELECT count(*) FROM sqlite_master").fetchall()
+            source.backup(copy)
+            copy.execute("PRAGMA journal_mode=DELETE")
+    except sqlite3.Error as error:
+        raise ArtifactRefused(f"{database} cannot be copied: {error}") from None

@@ -1,0 +1,341 @@
+"""One mirror with `commits: true`: the verb `commit`, and the scans that show what is uncommitted.
+
+A scan sends and ends nothing. It serves `status`, `drain`, `wait` and `expire`.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from ringgossip._base.clock import monotonic
+from ringgossip._base.signature import Signature
+from ringgossip.config import ShareFolder
+from ringgossip.content.record import Record
+from ringgossip.content.saves import MAX_SAVE_FILES
+from ringgossip.errors import ArtifactRefused, OperationFailed, TimedOut
+from ringgossip.folders.commits import Commit, Commits, FileState, overlaps
+from ringgossip.node.commits.listing import Listing, list_scope
+from ringgossip.node.commits.report import Report
+from ringgossip.node.commits.sending import POLL, Sender
+from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.engine import Engine
+from ringgossip.node.publisher import Publisher
+from ringgossip.node.sharing.scanning import reason
+from ringgossip.node.sharing.skipped import UNREADABLE_FOLDER, Skipped
+from ringgossip.protocol.catalog.delivered import Content
+from ringgossip.storage.delivery.contents import begins_with
+from ringgossip.storage.files.disk import free_bytes, store_error
+from ringgossip.storage.published.sources import is_missing
+
+_SCAN_INTERVAL: Final = 1.0
+_MAX_SCAN_DUTY: Final = 0.05
+_MAX_PAUSE: Final = 30.0
+_NOT_COMMITTED: Final = "it has changed since the last commit"
+
+
+class Done(NamedTuple):
+    """What one call has committed."""
+
+    commit: Commit
+    records: Callable[[], list[Record] | None]  # what a holder of that commit has; None until it is signed
+    warnings: list[str]
+
+
+class CommittedFolder:
+    """The folder of one `share:` entry with `commits`."""
+
+    def __init__(
+        self,
+        share: ShareFolder,
+        *,
+        engine: Engine,
+        publisher: Publisher,
+        deliveries: Deliveries,
+        skipped: Skipped,
+    ) -> None:
+        self.share = share
+        self._engine = engine
+        self._query = engine.core.query
+        self._deliveries = deliveries
+        self._skipped = skipped
+        self._scanners, self._readers, _ = engine.pools.for_folder()
+        self._commits = commits = Commits(share.kind, engine.core)
+        self.sender = Sender(
+            share=share, commits=commits, engine=engine, publisher=publisher, workers=self._readers
+        )
+        self.report = Report(share, engine, commits, self.sender.failures)
+        self._restored = trio.Event()
+        self._scanning = trio.Lock()  # An older scan must not be processed after a newer one.
+        self._turns: dict[trio.Event, str] = {}  # the scopes of the calls in progress
+        self._delivered: dict[str, Signature] = {}
+        self._grown: dict[Record, bool] = {}  # whether a longer file begins with this version
+        self._is_tight = False
+
+    async def run(self) -> None:
+        """Send commits, and scan, until cancelled."""
+        if not self._restored.is_set():
+            await self._scanners.call(partial(self._engine.store.note_shared, self.share.folder))
+            await self.sender.restore()
+            self._restored.set()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.sender.run)
+            nursery.start_soon(self._repeat, self.sender.tidy)
+            await self._repeat(self.next_scan)
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            began = monotonic()
+            with suppress(OSError, OperationFailed):  # The next commit reports a disk that fails.
+                await work()
+            await trio.sleep(min(_MAX_PAUSE, max(_SCAN_INTERVAL, (monotonic() - began) / _MAX_SCAN_DUTY)))
+
+    # --- the verb ---------------------------------------------------------------------------------
+
+    async def commit(self, scope: str, deadline: float) -> Done:
+        """Commit the changes in a scope. Afterwards the program may change anything there."""
+        folder = self.share.folder / scope
+        async with self._turn(scope):
+            try:
+                return await self._commit(scope, deadline)
+            except ArtifactRefused as error:
+                raise ArtifactRefused(f"nothing in {folder} is committed: {error}") from None
+            except OSError as error:
+                raise store_error(error, f"nothing in {folder} is committed") from None
+
+    @asynccontextmanager
+    async def _turn(self, scope: str) -> AsyncIterator[None]:
+        """Wait for the earlier calls that overlap this one. Those of other jobs run beside it."""
+        earlier = [finished for finished, other in self._turns.items() if overlaps(scope, other)]
+        self._turns[finished := trio.Event()] = scope
+        try:
+            for turn in earlier:
+                await turn.wait()
+            yield
+        finally:
+            del self._turns[finished]
+            finished.set()
+
+    async def _commit(self, scope: str, deadline: float) -> Done:
+        commits, top = self._commits, self.share.folder
+        listing, commit = await self._changes(scope)
+        # A write in the same tick of the file system's clock would leave a file's signature as it is.
+        next_tick = (
+            trio.current_time()
+            + max((file.signature.tick for file in commit.files.values()), default=0) / 1e9
+        )
+        warnings = [f"{top / name} is left out: {why}" for name, why in listing.skipped.items()]
+        self._require_possible(listing, commit)
+        if commit.deleted and not listing.files:
+            commit.deleted = set()
+            warnings.append(
+                f"{top / scope} is empty, so nothing is deleted elsewhere: {self.report.expire_remedy}"
+            )
+        if not (commit.files or commit.deleted):
+            return Done(
+                commit, lambda: None if commits.waiting_in(scope) else commits.records_in(scope), warnings
+            )
+        await self.sender.tidy()
+        with self.sender.new_prefix() as prefix:
+            commit.files = await self._readers.call(partial(self.sender.copies.make, commit.files, prefix))
+            lacks_room = not all(file.copy for file in commit.files.values())
+            if lacks_room:  # The last commit must not give way to one that may fail.
+                await self._await_copy(scope, deadline, "nothing is committed")
+            changes = Commit(scope, dict(commit.files), set(commit.deleted))
+            names = [*commit.files, *(name for last in commits.waiting_in(scope) for name in last.files)]
+            names += commits.earlier(commit)
+            joined = await self.sender.accept(commit)
+        await self._scanners.call(
+            partial(self._note_size, sum(file.signature.size for file in changes.files.values()))
+        )
+        await self._await_signing(joined, deadline)
+        if lacks_room:
+            await self._await_copy(scope, deadline, "the commit is lost if you change its files now")
+        await trio.sleep_until(next_tick)
+        self.report.committed(changes)
+
+        def records() -> list[Record] | None:
+            staying = (commits.listed(name) for name in names if not commits.is_deleted(name))
+            return (
+                None
+                if joined in commits.waiting
+                else list(filter(None, staying)) or commits.records_in(scope)
+            )
+
+        return Done(changes, records, warnings)
+
+    def _require_possible(self, listing: Listing, commit: Commit) -> None:
+        for name, why in listing.unreadable.items():
+            raise ArtifactRefused(f"{self.share.folder / name}: {why}; correct that, or exclude it")
+        if len(commit.files) > MAX_SAVE_FILES:
+            raise ArtifactRefused(
+                f"{len(commit.files):,} files have changed, and a save may have {MAX_SAVE_FILES:,}: commit "
+                "each subfolder on its own, or set `folders: true`, which sends each as one version"
+            )
+        for name in commit.files:
+            if not self._query.may_publish(self.share.kind, name):
+                raise ArtifactRefused(
+                    f"this node may not publish {self.share.kind} {name}: exclude it, or get that right"
+                )
+
+    async def _await_signing(self, commit: Commit, deadline: float) -> None:
+        """Wait for the records of a commit, unless it follows one that is in transit."""
+        failures = self.sender.failures
+        with trio.move_on_at(deadline):
+            while commit.is_being_signed and commit in self._commits.waiting and commit.scope not in failures:
+                await trio.sleep(POLL / 5)
+        if why := failures.get(commit.scope):
+            fate = "is stored, but cannot leave yet" if commit in self._commits.waiting else "has failed"
+            raise OperationFailed(f"the commit of {self.share.folder / commit.scope} {fate}: {why}")
+
+    async def _await_copy(self, scope: str, deadline: float, consequence: str) -> None:
+        """Wait until all commits of a scope are on other machines, in place of a private copy."""
+        with trio.move_on_at(deadline):
+            while self._query.has_receiver(self.share.kind):
+                if self._commits.has_arrived(scope):
+                    return
+                await trio.sleep(POLL)
+        raise TimedOut(
+            f"{self._engine.store.data} has no room to copy {self.share.folder / scope}, and no other node "
+            f"has taken it, so {consequence}: free space, start a node that takes it, or raise --timeout"
+        )
+
+    def _note_size(self, size: int) -> None:
+        """A program may delete a save to make room for the next. Then we must keep none open. Blocks."""
+        with suppress(OSError):
+            if not self._is_tight and free_bytes(self.share.folder) < 2 * size:
+                self._is_tight = True
+                self._engine.store.set_tight(self.share.folder.absolute(), True)
+
+    # --- scans ------------------------------------------------------------------------------------
+
+    async def _changes(self, scope: str) -> tuple[Listing, Commit]:
+        await self._restored.wait()
+        share = self.share
+        whole = {record.name for record in self._query.listed(share.kind) if record.is_folder}
+        has_links = share.kind == "models" and self._query.all_members_take_symlinks()
+        scan = partial(
+            list_scope, share, scope, whole=whole, has_links=has_links, is_delivered=self._deliveries.knows
+        )
+        async with self._scanning:
+            listing = await self._scanners.call(scan)
+            commit = self._commits.changes(scope, listing.files)
+        if self._deliveries:
+            own = [
+                name
+                for name, file in commit.files.items()
+                if not await self._is_delivered(listing.top, name, file)
+            ]
+            commit.files = {name: commit.files[name] for name in own}
+        return listing, commit
+
+    async def _is_delivered(self, top: Path, name: str, file: FileState) -> bool:
+        """A link of the program's own is committed, even if it leads to a delivery."""
+        if self._delivered.get(name) != file.signature and await self._deliveries.owns(top / name):
+            self._delivered[name] = file.signature
+        return self._delivered.get(name) == file.signature
+
+    async def next_scan(self) -> None:
+        """Bring `report` up to date."""
+        top = self.share.folder
+        try:
+            listing, changes = await self._changes("")
+        except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
+            self._skipped.update(self, {str(top): f"{UNREADABLE_FOLDER}: {reason(error)}"})
+            self.report.unreadable(is_missing=isinstance(error, FileNotFoundError))
+            return
+        self._delivered = {
+            name: self._delivered[name] for name in self._delivered.keys() & listing.files.keys()
+        }
+        self._skipped.update(
+            self, {str(top / name): why for name, why in (listing.skipped | listing.unreadable).items()}
+        )
+        versions = filter(None, map(self._commits.listed, changes.files))
+        longer = [
+            old for old in versions if changes.files[old.name].signature.size > old.size and not old.is_folder
+        ]
+        self._grown = await self._scanners.call(partial(self._compare, longer, self._grown)) if longer else {}
+        for record in filter(self._grown.get, self._grown):
+            del changes.files[record.name]
+        absent = self.report.absent(listing, trio.current_time())
+        self.report.scanned(
+            listing, changes, await self._scanners.call(partial(self._in_no_folder, absent)) if absent else []
+        )
+
+    def _compare(self, versions: Iterable[Record], known: dict[Record, bool]) -> dict[Record, bool]:
+        """A model that is overwritten in place may be larger too, so only the bytes show a log. Blocks."""
+        grown = dict.fromkeys(versions, False)
+        for record in grown:
+            with suppress(OSError, ArtifactRefused):
+                path = self.share.folder / record.name
+                grown[record] = known[record] if record in known else begins_with(path, Content.of(record))
+        return grown
+
+    def _in_no_folder(self, records: list[Record]) -> list[Record]:
+        """Blocks. Another entry's folder may be unmounted, so what was published from there stays out."""
+        others = [
+            entry.folder.absolute() for entry in self._engine.config.share if entry.kind == self.share.kind
+        ]
+        others = [folder for folder in others if folder != self.share.folder.absolute()]
+
+        def is_elsewhere(record: Record) -> bool:
+            paths = [str(folder / record.name) for folder in others]
+            return (
+                not all(map(is_missing, paths))
+                or self._engine.store.source_of(record.kind, record.name) in paths
+            )
+
+        missing = (record for record in records if is_missing(str(self.share.folder / record.name)))
+        return [record for record in missing if not (others and is_elsewhere(record))]
+
+    # --- for the other verbs: see `node/sharing/shares.py` ----------------------------------------
+
+    async def flush(self, deadline: float) -> list[Path]:
+        """Wait until all commits are signed; return what would stay behind at `deadline`."""
+        names = {""}
+        with trio.move_on_at(deadline):
+            async with self._turn(""):
+                await self.judged()
+            names = self.report.unsent()
+            while self._commits.waiting:
+                await trio.sleep(POLL)
+        names.update(name for commit in self._commits.waiting for name in commit.files)
+        return [self.share.folder / name for name in {*names, *self.sender.failures}]
+
+    async def judged(self) -> None:
+        """Scan, and compare each longer file afresh."""
+        self._grown = {}
+        await self.next_scan()
+
+    async def end_replaced(self) -> None:
+        """End the deleted names of the commits that have just arrived."""
+        self._commits.recount(trio.current_time())
+        self.sender.end(self._commits.ends())
+
+    async def send(self, name: str, deadline: float) -> None:
+        """Commit one file that the peer itself has written."""
+        await self.commit(name, deadline)
+
+    def why_withheld(self, name: str) -> str:
+        """Return why a file is not its last version; empty if it is."""
+        return _NOT_COMMITTED if name in self.report.changes.files else ""
+
+    def cut_names(self) -> dict[str, str]:
+        """Return name -> reason for the files that may be of an interrupted save."""
+        return dict.fromkeys(self.report.changes.files, "it is not committed")
+
+    def last_good(self) -> list[Record]:
+        """Return what was deleted for a save that was not committed."""
+        changes = self.report.changes
+        return list(filter(None, map(self._commits.listed, sorted(changes.deleted)))) if changes.files else []
+
+    def needs_copy(self, record: Record) -> bool:
+        """The machine with the copy of our share of a step may be lost before it has sent its next one."""
+        return self._commits.is_deleted(record.name) and self._commits.joint_step(record) is not None
+
+    def expirable(self) -> list[Record]:
+        """Return what the command `expire` ends."""
+        return self.report.lacking()

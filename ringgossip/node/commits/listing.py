@@ -1,0 +1,95 @@
+"""List what a commit covers, as it is now. Everything here blocks."""
+
+import os
+from collections.abc import Callable, Container
+from pathlib import Path
+from typing import NamedTuple
+
+from ringgossip._base.signature import Signature
+from ringgossip.config import ShareFolder
+from ringgossip.content.metadata import check_artifact_name
+from ringgossip.errors import ArtifactRefused
+from ringgossip.folders.commits import FileState, overlaps
+from ringgossip.kinds import KINDS
+from ringgossip.node.sharing.scanning import reason, scan_folder, selected_among, selection_of
+from ringgossip.node.sharing.skipped import LINKED_FOLDER
+from ringgossip.storage.files.folders import combine_signatures, list_folder
+
+
+class Listing(NamedTuple):
+    """The result of one scan."""
+
+    top: Path  # the mirror, with symlinks resolved
+    files: dict[str, FileState]
+    skipped: dict[str, str]  # name -> why it can never travel, such as a link out of the folder
+    unreadable: dict[str, str]  # name -> reason. No commit is whole without these.
+
+
+def scope_of(share: ShareFolder, path: Path) -> str | None:
+    """Return a folder's path in a mirror, with its slash; None if it is outside or excluded."""
+    top, real = Path(os.path.realpath(share.folder)), Path(os.path.realpath(path))
+    if not real.is_relative_to(top):
+        return None
+    scope = "".join(f"{part}/" for part in real.relative_to(top).parts)
+    return None if selection_of(share).ignores_any(scope.removesuffix("/")) else scope
+
+
+def list_scope(
+    share: ShareFolder,
+    scope: str,
+    *,
+    whole: Container[str],
+    has_links: bool,
+    is_delivered: Callable[[Path], bool],
+) -> Listing:
+    """Scan a scope. Raises `OSError` if the mirror cannot be read.
+
+    The folders in `whole` stay one version each. Without `has_links`, a symlink to a folder is a copy of it.
+    """
+    folders: list[str] = []
+    skipped: dict[str, str] = {}
+    left_out: dict[str, str] = {}
+
+    def is_not_entered(top: Path, path: str, changed: int) -> bool:
+        if not overlaps(scope, f"{path}/"):
+            return True
+        is_whole = f"{path}/" in whole or share.selects_folder(path)
+        folders.extend([path] if is_whole else [])
+        return is_whole
+
+    scan = scan_folder(share, None, skipped, is_delivered, is_not_entered, left_out)
+    files = {name: FileState(found, max(0, found.mtime)) for name, found in scan if overlaps(scope, name)}
+    listing = Listing(share.folder.resolve(), files, {}, {})
+    for name in selected_among(share, (name for name in skipped if overlaps(scope, f"{name}/"))):
+        is_unreadable = not ((listing.top / name).is_symlink() or check_artifact_name(name))
+        (listing.unreadable if is_unreadable else listing.skipped)[name] = skipped[name]
+    links = [name for name, why in left_out.items() if why == LINKED_FOLDER and overlaps(scope, name)]
+    for path in (*folders, *links):
+        try:
+            if why := check_artifact_name(path):
+                listing.skipped[path] = why
+            elif path in links and has_links:
+                _add_link(share, listing, path)
+            elif path in links and (KINDS[share.kind].live or share.exclude):
+                listing.skipped[path] = LINKED_FOLDER  # A copy would contain the excluded files.
+            elif state := folder_state(share, listing.top / path):
+                files[f"{path}/"] = state
+        except (OSError, ArtifactRefused) as error:
+            listing.unreadable[path] = reason(error) if isinstance(error, OSError) else str(error)
+    return listing
+
+
+def _add_link(share: ShareFolder, listing: Listing, link: str) -> None:
+    signature = Signature.of((listing.top / link).lstat())
+    if target := scope_of(share, listing.top / link):
+        listing.files[link] = FileState(signature, max(0, signature.mtime), link_to=target.removesuffix("/"))
+
+
+def folder_state(share: ShareFolder, folder: Path) -> FileState | None:
+    """Return the state of a folder that is one version; None if it has no file."""
+    listing, signatures = list_folder(folder, KINDS[share.kind].chunk_size)
+    if not signatures:
+        return None
+    return FileState(
+        combine_signatures(folder, listing, signatures), max(0, *(file.mtime for file in signatures))
+    )

@@ -1,0 +1,130 @@
+"""What `status` says about a mirror with commits, as of its last scan. It does no I/O."""
+
+import shlex
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from ringgossip._base.text import names_text
+from ringgossip.config import ShareFolder
+from ringgossip.content.order import is_mirrored, pattern_of
+from ringgossip.content.record import Record
+from ringgossip.content.sidecars import is_bundle
+from ringgossip.folders.commits import Commit, Commits
+from ringgossip.folders.endings import is_abandoned, is_protected
+from ringgossip.node.commits.listing import Listing
+from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.problems import Problem, problem
+
+_MAX_NAMES: Final = 20
+_REPORT_AFTER: Final = 60.0  # seconds for which a committed deletion may wait unreported
+
+
+class Report:
+    """The differences between one folder and what the cluster has of it."""
+
+    def __init__(
+        self, share: ShareFolder, engine: Engine, commits: Commits, failures: Mapping[str, str]
+    ) -> None:
+        self._share = share
+        self._node = engine.core.name
+        self._query = engine.core.query
+        self._commits = commits
+        self._failures = failures
+        self._quoted = shlex.quote(str(share.folder.absolute()))
+        self.expire_remedy = (
+            f"`ringgossip expire {self._quoted}` deletes the last copies of all that it lacks"
+        )
+        self.changes = Commit("", {}, set())  # without the files that have only grown
+        self._skipped: list[str] = []
+        self._lacking: list[Record] = []
+        self._has_had_folder = False
+
+    def absent(self, listing: Listing, now: float) -> list[Record]:
+        """Return the mirrored and selected names that a scan lacks: ours, and those of lost trainers."""
+        selection = selection_of(self._share)
+        patterns = set(map(pattern_of, listing.files)) if self._share.kind == "models" else set()
+        absent = []
+        for record in self._query.listed(self._share.kind):
+            path = record.name.removesuffix("/")
+            if record.name in listing.files or not is_mirrored(record) or is_bundle(record):
+                continue
+            is_selected = selection.matches(path) or self._share.selects_folder(path)
+            is_orphan = pattern_of(record.name) in patterns and is_abandoned(self._query, record, now)
+            if is_selected and not selection.ignores_any(path) and (is_orphan or record.origin == self._node):
+                absent.append(record)
+        return absent
+
+    def scanned(self, listing: Listing, changes: Commit, lacking: list[Record]) -> None:
+        """Take a scan, with those `absent` records that no shared folder has."""
+        self.changes, self._lacking = changes, lacking
+        self._skipped = [*listing.skipped, *listing.unreadable]
+        self._has_had_folder = True
+
+    def unreadable(self, *, is_missing: bool) -> None:
+        """Note a failed scan. A folder that has vanished may have been renamed, with new files in it."""
+        self._skipped = [] if is_missing and not self._has_had_folder else [""]
+        self._lacking = []
+
+    def committed(self, commit: Commit) -> None:
+        """Stop listing these changes, without waiting for the next scan."""
+        files = {name: file for name, file in self.changes.files.items() if name not in commit.files}
+        self.changes = Commit("", files, self.changes.deleted - commit.deleted)
+
+    def unsent(self) -> set[str]:
+        """Return the names for which a drain fails."""
+        return {*self.changes.files, *self.changes.deleted, *self._skipped}
+
+    def lacking(self) -> list[Record]:
+        """Return the listed names that the folder lacks, unless they are pinned or offloaded."""
+        query = self._query
+        listed = (old for old in self._lacking if query.record(old.key) == old and not query.unlisted(old))
+        return [record for record in listed if not is_protected(query, record)]
+
+    def to_json(self, now: float) -> dict[str, Any]:
+        """Return this folder's entry in `saves` of `status`."""
+        commits = self._commits
+        found: dict[str, Any] = dict.fromkeys(("last", "waiting", "uncommitted"))
+        sent = (
+            list(filter(None, map(commits.listed, last.names))) for last in reversed(commits.sent.values())
+        )
+        if records := next(filter(None, sent), None):
+            signed_at = max(record.life.published_at for record in records) / 1000
+            found["last"] = _names([record.name for record in records]) | {
+                "size": sum(record.size for record in records),
+                "age_seconds": round(max(0.0, self._query.wall(now) - signed_at), 1),
+                "holders": self._query.holders_of_all(records),
+            }
+        for commit in commits.waiting[:1]:
+            why = "it is being signed" if commit.is_being_signed else "the commit before it is in transit"
+            names = [*commit.files, *sorted(commit.deleted)]
+            found["waiting"] = (
+                _names(names) | {"reason": self._failures.get(commit.scope, why)} if names else None
+            )
+        if names := [*sorted(self.changes.files), *sorted(self.changes.deleted)]:
+            found["uncommitted"] = _names(names) | {"command": f"ringgossip commit {self._quoted}"}
+        return found
+
+    def problems(self, now: float) -> Iterator[Problem]:
+        """Yield the commits that have failed since they returned, and the names that stay without a file."""
+        folder, commits = self._share.folder, self._commits
+        for scope, why in self._failures.items():
+            yield problem(
+                "not_published",
+                f"the last commit of {folder / scope} has not left: {why}",
+                "correct that, and commit again",
+            )
+        overdue = (sent for sent in commits.sent.values() if now >= sent.signed_at + _REPORT_AFTER)
+        if held := [name for sent in overdue for name in sent.deleted if commits.listed(name)]:
+            text = f"names deleted from {folder} stay until their successors have a copy: {names_text(held)}"
+            yield problem("mirror_holds_back", text, f"if you need none of them, {self.expire_remedy}")
+        names = (record.name for record in self.lacking())
+        if left := [
+            name for name in names if name not in self.changes.deleted and not commits.is_deleted(name)
+        ]:
+            text = f"names stay although {folder} lacks them, and no commit will end them: {names_text(left)}"
+            yield problem("left_behind", text, f"`ringgossip pin` those that you need; {self.expire_remedy}")
+
+
+def _names(names: list[str]) -> dict[str, Any]:
+    return {"files": len(names), "names": names[:_MAX_NAMES]}

@@ -1,0 +1,235 @@
+"""Take a commit from its copies to other machines: check, store and sign it, and end what it has deleted."""
+
+import math
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip.config import ShareFolder
+from ringgossip.content.kinds.models import has_checkpoint_suffix
+from ringgossip.content.named_paths import link_metadata
+from ringgossip.content.record import Life, Record
+from ringgossip.content.saves import COMMITTED
+from ringgossip.errors import OperationFailed, RinggossipError, StoreError
+from ringgossip.folders.commits import Commit, Commits, FileState
+from ringgossip.folders.sharing.reading import Reading, Unfinished
+from ringgossip.net.thread_pools import Workers
+from ringgossip.node.commits.copies import PREFIX_BYTES, Copies
+from ringgossip.node.cut_models import Expectation
+from ringgossip.node.engine import Engine
+from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.storage.files.disk import store_error
+from ringgossip.storage.published.prepared import Prepared
+
+POLL: Final = 0.05  # seconds, while a commit is on its way
+_SLOW_POLL: Final = 0.5  # while it waits for a node that takes it
+_MAX_DUTY: Final = 0.05  # Each poll may visit all files of a commit.
+_RETRY: Final = 5.0
+
+
+class Sender:
+    """Carries out the decisions of `Commits` for one `share:` entry."""
+
+    def __init__(
+        self, *, share: ShareFolder, commits: Commits, engine: Engine, publisher: Publisher, workers: Workers
+    ) -> None:
+        self.copies = Copies(share, engine.store)
+        self.failures: dict[str, str] = {}  # by scope: why its last commit is not signed
+        self._share = share
+        self._commits = commits
+        self._engine = engine
+        self._publisher = publisher
+        self._workers = workers
+        self._journal = trio.Lock()  # No commit is signed while it is being stored.
+        self._wake = trio.Event()
+        self._due: list[tuple[Commit, Mapping[str, Prepared]]] = []
+        self._being_copied: set[str] = set()  # prefixes
+        self._restored: list[Commit] = []
+
+    async def restore(self) -> None:
+        """Load the journal. Without it, records show which files are committed."""
+        try:
+            if (stored := await self._workers.call(self.copies.read_journal)) is not None:
+                self._commits.restore(stored)
+        except (OSError, ValueError, LookupError, TypeError) as error:
+            log.warning(
+                "%s cannot be read (%s): commit %s again", self.copies.journal, error, self._share.folder
+            )
+        self._restored = list(self._commits.waiting)
+
+    # --- while the caller waits -------------------------------------------------------------------
+
+    @contextmanager
+    def new_prefix(self) -> Iterator[str]:
+        """Yield a prefix for copies, which `tidy` spares during the block."""
+        self._being_copied.add(prefix := os.urandom(PREFIX_BYTES).hex())
+        try:
+            yield prefix
+        finally:
+            self._being_copied.remove(prefix)
+
+    async def accept(self, commit: Commit) -> Commit:
+        """Check a copied commit and store it; return it, or the one that it has joined."""
+        commits = self._commits
+        batch = [
+            replace(self._publication(name, file), expected=self._expectation(name, file))
+            for name, file in commit.files.items()
+        ]
+        ending = {record.name for record, _ in commits.in_the_way(commit)}
+        read = await self._publisher.check(batch, self._workers, ending)
+        try:
+            self._raise_first(batch, read)
+            with trio.CancelScope(shield=True):
+                async with self._journal:
+                    commits.recount(trio.current_time())
+                    is_first = not commits.waiting_in(commit.scope)
+                    joined = commits.add(commit, trio.current_time())
+                    self.failures.pop(commit.scope, None)
+                    self._wake.set()
+                    await self._store_or_refuse(commit)
+                    # A commit that has to wait is read again, because the store retains only so many files.
+                    for due in commits.take_due(trio.current_time()):
+                        files, read = (read, []) if due is commit and is_first else ([], read)
+                        self._due.append(
+                            (due, {file.name: file for file in files if isinstance(file, Prepared)})
+                        )
+        finally:
+            self._publisher.discard(read)
+        return joined
+
+    async def _store_or_refuse(self, commit: Commit) -> None:
+        try:
+            await self._workers.call(partial(self.copies.write_journal, self._commits.to_json()))
+        except OSError as error:
+            if commit in self._commits.waiting:
+                self._commits.refused(commit)
+            raise store_error(error, f"{self.copies.journal} cannot be written") from None
+
+    def _publication(self, name: str, file: FileState) -> Publication:
+        share = self._share
+        metadata = {
+            **share.metadata,
+            COMMITTED: True,
+            **(link_metadata(file.link_to) if file.link_to else {}),
+        }
+        what = Publication(share.kind, share.folder / name, name, metadata, is_committed=True)
+        if file.copy:
+            return replace(what, reading=Reading(moved_to=str(self.copies.folder / file.copy)))
+        return replace(
+            what, inside=share.folder, modified_ns=file.modified_ns, reading=Reading(link_to=file.link_to)
+        )
+
+    def _expectation(self, name: str, file: FileState) -> Expectation | None:
+        """A compressed log lacks its end for as long as it is open."""
+        if self._share.kind != "models" or (file.is_growing and not has_checkpoint_suffix(name)):
+            return None
+        is_compared = file.signature.size and not name.endswith("/")  # The program means its empty files.
+        before = self._engine.core.query.latest("models", name) if is_compared else None
+        return Expectation(name, before, is_checkpoint=False)
+
+    def _raise_first(self, batch: Sequence[Publication], outcomes: Sequence[object]) -> None:
+        """Raise the cause of a failure, with the user's path in place of that of its copy."""
+        failed = [(what, error) for what, error in zip(batch, outcomes) if isinstance(error, Exception)]
+        if failed:
+            what, error = min(failed, key=lambda pair: isinstance(pair[1], Unfinished))
+            if isinstance(error, RinggossipError) and what.reading.moved_to:
+                error.args = (str(error).replace(what.reading.moved_to, str(what.source)),)
+            raise error
+
+    # --- afterwards -------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Sign commits and end names, until cancelled."""
+        commits = self._commits
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._wake = trio.Event()
+                async with self._journal:
+                    now = trio.current_time()
+                    commits.recount(now)
+                    self.end(commits.ends())
+                    self._due += [(commit, {}) for commit in commits.take_due(now)]
+                while self._due:
+                    nursery.start_soon(self._sign, *self._due.pop(0))
+                pause = POLL if commits.is_in_transit("", now) else _SLOW_POLL
+                pause = max(pause, (trio.current_time() - now) / _MAX_DUTY)
+                with trio.move_on_after(math.inf if commits.is_idle else pause):
+                    await self._wake.wait()
+
+    def end(self, ends: Sequence[tuple[Record, Life]]) -> None:
+        """Ask the core to end names. It ignores that while it cannot sign."""
+        with self._engine.together():
+            for record, end in ends:
+                self._engine.perform(self._engine.core.expire(record, end, trio.current_time()))
+
+    async def _sign(self, commit: Commit, prepared: Mapping[str, Prepared]) -> None:
+        while commit in self._commits.waiting:
+            try:
+                await self._try_to_sign(commit, prepared)
+            except StoreError as error:  # The disk is full, or the token has expired.
+                self.failures[commit.scope] = str(error)
+                prepared = {}
+                await trio.sleep(_RETRY)
+            except Exception as error:
+                self.failures[commit.scope] = str(error)
+                self._commits.refused(commit)
+                log.warning("a commit of %s is given up: %s", self._share.folder / commit.scope, error)
+                if not isinstance(error, RinggossipError):
+                    self._engine.contain(f"a commit of {self._share.folder}", error)
+        async with self._journal:
+            with suppress(OSError):  # The next start would sign it once more.
+                await self._workers.call(partial(self.copies.write_journal, self._commits.to_json()))
+        self._wake.set()
+
+    async def _try_to_sign(self, commit: Commit, prepared: Mapping[str, Prepared]) -> None:
+        commits = self._commits
+        if commit in self._restored:
+            while not self._engine.core.query.knows_own_records(trio.current_time()):
+                await trio.sleep(POLL)
+            if commits.is_outdated(commit):
+                raise OperationFailed("it is from before the start, and newer files were published since")
+        while ends := commits.in_the_way(commit):
+            self.end(ends)
+            await trio.sleep(POLL)
+        earlier = commits.earlier(commit)
+        batch = [
+            replace(self._publication(name, file), earlier=earlier, prepared=prepared.get(name))
+            for name, file in commit.files.items()
+        ]
+        if batch:
+            self._raise_first(batch, await self._publisher.publish(batch, self._workers, math.inf))
+        self.failures.pop(commit.scope, None)
+        commits.signed(commit, trio.current_time())
+
+    async def tidy(self) -> None:
+        """Serve from the user's files what another machine has, and delete the copies without a use."""
+        commits, store = self._commits, self._engine.store
+        names = await self._workers.call(self.copies.names)
+        async with self._journal:  # Until it is stored as signed, a commit needs its copies.
+            unsigned = {file.copy for commit in commits.waiting for file in commit.files.values()}
+        signed = {
+            name
+            for name in names
+            if name not in unsigned and name.partition("-")[0] not in self._being_copied
+        }
+        jobs = []
+        for name, file in commits.committed.items() if signed else ():
+            record = (
+                commits.listed(name)
+                if file.copy in signed and not (file.is_growing or file.link_to)
+                else None
+            )
+            if record is not None and commits.is_copied(record):
+                source = (self._share.folder / name).absolute()
+                jobs.append(
+                    partial(store.move_source, record, self.copies.folder / file.copy, source, file.signature)
+                )
+        if signed:
+            await self._workers.call(lambda: [job() for job in jobs])
+            await self._workers.call(partial(self.copies.tidy, signed))

@@ -1,0 +1,49 @@
+"""Serve a version from the user's file in place of a commit's private copy, and let go of such copies."""
+
+from collections.abc import Set
+from functools import partial
+from pathlib import Path
+
+from ringgossip._base.signature import Signature
+from ringgossip.content.record import Record
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.index import tables
+from ringgossip.storage.published.sources import Sources
+
+
+def move_source(
+    holdings: Holdings, sources: Sources, record: Record, copy: Path, path: Path, signature: Signature
+) -> None:
+    """Switch from `copy` to the file at `path`, if that still has the signature with which it was copied."""
+    old = holdings.table.version(record)
+    if old is None or old.path != copy or old.size != signature.size:
+        return
+    new = Place(PlaceKind.USER, path, signature, old.root, old.chunk_size, listing=old.listing)
+    try:
+        is_unchanged = new.inspect()[0] == signature
+    except OSError:
+        return
+    if is_unchanged and holdings.copies.replace(old, new):
+        holdings.index.call(
+            partial(
+                tables.move_source, kind=record.kind, old=str(copy), new=str(path), state=signature.pack()
+            )
+        )
+        for version in list(new.records):
+            holdings.index.call(partial(tables.put_holding, row=holdings.copies.row(version, new)))
+            sources.watch(version, str(path))
+
+
+def release_sources(holdings: Holdings, kind: str, paths: Set[Path]) -> Set[Path]:
+    """Close and forget those of these files that serve no version, and return them for their deletion."""
+    places = [
+        place for place in holdings.table.all_places() if place.kind is PlaceKind.USER and place.path in paths
+    ]
+    unused = paths - {place.path for place in places if place.records}
+    for place in places:
+        if place.path in unused:  # It is only a delta base.
+            holdings.files.reopen(place)
+    if unused:  # This also waits for the rows of `move_source`.
+        holdings.copies.tidy(partial(tables.drop_sources, kind=kind, paths=list(map(str, unused))))
+    return unused
