@@ -387,3 +387,15 @@ def test_import_cycle_is_detected() -> None:
         "ringgossip.wire.a -> ringgossip.wire.b -> ringgossip.wire.c -> ringgossip.wire.a"
     ]
     assert cycles([a, b]) == []
+
+
+def test_commits_import_nothing_that_observes() -> None:
+    observing = re.compile(
+        r"\.folders\.(mirror|sharing\.(?!reading))|\.node\.sharing\.(?!scanning|skipped|selection)"
+    )
+    drivers = ("ringgossip.node.publisher", "ringgossip.node.sharing.scanning", "ringgossip.node.commits.")
+    rules = ("ringgossip.folders.commits", "ringgossip.folders.endings", "ringgossip.folders.statements")
+    used = [
+        name for module in MODULES if module.name.startswith(drivers + rules) for _, name in imports(module)
+    ]
+    assert used and not list(filter(observing.search, used))

@@ -24,6 +24,7 @@ PARTS = {
         "starting": "connect two machines, add settings and a second trainer, and plan your disks",
         "rsync": "replace a loop of rsync, and see what happens in everyday situations",
         "mirrors": "the seven rules by which checkpoints arrive and are deleted",
+        "commits": "add one line to your program, so that readers get exactly what it has saved",
         "several-machines": "run one job on several machines, and resume it after one is lost",
         "sharing": "choose what is sent and where it arrives, and run a command for each file",
         "databases": "share live databases and logs, and collect all games in one database",

@@ -16,6 +16,7 @@ from manual import TEXTS
 from waiting import TIMEOUT, until
 
 from ringgossip.torch import latest
+from tests.layouts.replay import Folder
 
 torch = pytest.importorskip("torch")
 
@@ -67,6 +68,7 @@ def test_the_page_has_all_programs() -> None:
     assert set(PROGRAMS) == {
         *("train", "selfplay", "spot", "learn", "actor", "learner"),
         *("lightning_train", "huggingface_train", "huggingface_load", "ray_callback"),
+        *("committing", "commit_loop", "commit_huggingface", "commit_lightning"),
     }
 
 
@@ -169,3 +171,41 @@ def test_the_callback_for_ray_publishes_a_checkpoint(
     callback.after_report(None, [{}], train.Checkpoint.from_directory(tmp_path / "checkpoint"))
     [artifact] = player.client.artifacts("models")
     assert torch.load(Path(str(artifact.path), "model.pt"), weights_only=True)["a"].tolist() == [1, 1, 1]
+
+
+COMMITTING = {
+    "torch": "import torch, commit_loop; net = torch.nn.Linear(2, 2)\n"
+    "commit_loop.save(net, torch.optim.Adam(net.parameters()), 'checkpoints')",
+    "transformers": "from commit_huggingface import Commit\n"
+    + PROGRAMS["huggingface_train"]
+    .replace("[Publish()]", "[Commit()]")
+    .replace('"run"', '"checkpoints", save_total_limit=1'),
+    "lightning": "from commit_lightning import Committed\n"
+    + PROGRAMS["lightning_train"]
+    .replace("[Published()]", "[]")
+    .replace("[ModelCheckpoint(", "[Committed(save_last=True, "),
+}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("framework", COMMITTING)
+def test_reader_gets_the_committed_folder_and_training_outlasts_the_peer(cluster, tmp_path, framework):
+    pytest.importorskip(framework)
+    (saved := tmp_path / "checkpoints").mkdir()
+    share = {"kind": "models", "folder": str(saved), "mirror": True, "commits": True}
+    trainer = cluster.node("trainer", share=[share]).start()
+    cluster.node("player", deliver=[{"kind": "models", "folder": str(tmp_path / "in")}]).start()
+    for name, text in PROGRAMS.items():
+        (tmp_path / f"{name}.py").write_text(text)
+
+    def train() -> str:
+        environment = _environment() | {"RINGGOSSIP_DATA": str(trainer.data), "HF_HUB_OFFLINE": "1"}
+        command = [sys.executable, "-c", COMMITTING[framework], "4"]
+        return subprocess.run(
+            command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True
+        ).stderr
+
+    assert "not committed" not in train() and Folder(saved).files
+    until(lambda: Folder(tmp_path / "in").files == Folder(saved).files, "the last commit")
+    trainer.stop()
+    assert "not committed" in train()
