@@ -1,12 +1,26 @@
-"""The baseline of the transfer benchmarks: an rsync daemon on loopback, which encrypts nothing."""
+"""The baselines of the transfer benchmarks: rsync over ssh, and from a daemon, which encrypts nothing."""
 
 import contextlib
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 from _cluster import RSYNC_ACCOUNT, free_port, wait_until
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests/helpers"))
+from sshd import AVAILABLE, Sshd
+
+
+@contextlib.contextmanager
+def ssh_server(folder: Path) -> Iterator[str]:
+    """Run OpenSSH on loopback; yield the command for `rsync -e`, or "" if that is not possible."""
+    if not AVAILABLE:
+        yield ""
+        return
+    with contextlib.closing(Sshd(folder / "sshd")) as server:
+        yield f"{server.bin}/ssh -p {server.port} -i {server.key}"
 
 
 @contextlib.contextmanager

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure the time from the writer's folder to the reader's, beside an rsync daemon plus fsync.
+"""Measure the time from the writer's folder to the reader's, beside rsync plus fsync.
 
 A trainer mirrors its models and gets games delivered, and a player does the reverse, as in the README. All
 other settings are the defaults. Each round starts new peers and sends:
@@ -8,13 +8,15 @@ small       a safetensors file of 20 MB in bf16, written in place; then another.
             until the folder is quiet, and shows the peer when the next one is complete
 checkpoint  after a tiny first save, one of 1 GB; then its successor, in which 1 % of the weights have moved
 database    the first copy of 1 GB of games, moved into the player's folder
+arrays      a compressed npz of 1 GB, whose one array is about seven times as large, moved into a folder
 
 Time runs from the writer's `close` or `rename` until the file has its name in the other folder. rsync copies
-the same file right afterwards, so that both see the same machine; ratios are medians of those pairs. CPU is
+the same file right afterwards, so that both see the same machine: over ssh with its default cipher, which is
+what users run, and from a daemon, which encrypts nothing. Ratios are medians of those pairs. CPU is
 that of both peers and their helpers, until a second after the delivery. Every copy is compared with its
 source. Needs numpy, and ten times `--mb` of disk.
 
-    python benchmarks/transfer_writer_to_reader.py                 3 rounds: about 5 minutes
+    python benchmarks/transfer_writer_to_reader.py                 3 rounds: about 10 minutes
     python benchmarks/transfer_writer_to_reader.py --only small
     python benchmarks/transfer_writer_to_reader.py --quick         4 MB, 1 round: a self-check
 """
@@ -36,10 +38,11 @@ from typing import NamedTuple
 
 import _games
 import numpy as np
+from _arrays import save_compressed
 from _cluster import RunningPeer, cluster, scratch, table, user_seconds, wait_until
-from _rsync import rsync_daemon
+from _rsync import rsync_daemon, ssh_server
 
-CASES = ("small", "checkpoint", "database")
+CASES = ("small", "checkpoint", "database", "arrays")
 _SMALL_MB = 20
 _MB = 10**6  # also the size of one tensor
 _SQLITE_HEADER = 100  # A replica's header differs: it has no WAL.
@@ -50,8 +53,10 @@ class Sample(NamedTuple):
     """One delivery."""
 
     seconds: float
-    rsync_seconds: float
-    ratio: float
+    ssh_seconds: float
+    ssh_ratio: float
+    daemon_seconds: float
+    daemon_ratio: float
     user_cpu: float  # seconds per GB
     all_cpu: float
     sent: float  # chunk bytes, as a fraction of the file
@@ -84,6 +89,7 @@ class Pair:
     work: Path
     peers: list[RunningPeer]
     rsync_url: str  # empty without rsync
+    ssh: str  # the client's command; empty without a server
     linger: float  # seconds after a delivery in which CPU time still counts
     quiet: float  # seconds after which a change begins a new save
     sent: int = 0  # chunk bytes until the last delivery
@@ -99,11 +105,12 @@ class Pair:
         user_cpu, all_cpu = ((now - then) * 1e9 / size for now, then in zip(self._cpu(), before))
         skip = _SQLITE_HEADER if source.suffix == ".db" else 0
         subprocess.run(["cmp", "-i", str(skip), source, next(inbox.rglob(source.name))], check=True)
-        baseline = self._rsync(source) if self.rsync_url else math.nan
+        url = f"{self.rsync_url}{source.relative_to(self.work)}"
+        ssh = self._rsync(source, "-e", self.ssh, f"127.0.0.1:{source}") if self.ssh else math.nan
+        daemon = self._rsync(source, url) if self.rsync_url else math.nan
         peak = max(peer.peak() for peer in self.peers) / _MB
-        return Sample(
-            seconds, baseline, seconds / baseline, user_cpu, all_cpu, self._take_sent() / size, peak
-        )
+        sent = self._take_sent() / size
+        return Sample(seconds, ssh, seconds / ssh, daemon, seconds / daemon, user_cpu, all_cpu, sent, peak)
 
     def _cpu(self) -> tuple[float, float]:
         user = sum(user_seconds(peer.process.pid) for peer in self.peers)
@@ -114,15 +121,16 @@ class Pair:
         self.sent = sum(peer.client.status()["counters"].get("chunk_bytes_sent", 0) for peer in self.peers)
         return self.sent - before
 
-    def _rsync(self, source: Path) -> float:
+    def _rsync(self, source: Path, *words: str) -> float:
         target = self.work / "rsync-copy"
-        url = f"{self.rsync_url}{source.relative_to(self.work)}"
         with source.open("rb") as file:
             os.fsync(file.fileno())  # rsync must not wait for the writeback of the source.
         began = time.monotonic()
-        subprocess.run(["rsync", "--whole-file", "--fsync", url, target], check=True)
+        subprocess.run(["rsync", "--whole-file", "--fsync", *words, target], check=True)
         seconds = time.monotonic() - began
         target.unlink()
+        # In a virtual machine, memory that was just freed is much cheaper to write to.
+        time.sleep(self.quiet * source.stat().st_size / 1e9)
         return seconds
 
 
@@ -130,20 +138,22 @@ class Pair:
 def running_pair(top: Path, *, is_quick: bool) -> Iterator[Pair]:
     with contextlib.ExitStack() as stack:
         work = stack.enter_context(scratch(str(top)))
-        for folder in "saved", "loaded", "played", "learned":
+        for folder in "saved", "loaded", "played", "learned", "exported", "imported":
             (work / folder).mkdir()
         trainer = (
-            f"share: [{{kind: models, folder: {work}/saved, mirror: true}}]\n"
+            f"share: [{{kind: models, folder: {work}/saved, mirror: true}},"
+            f" {{kind: npz, folder: {work}/exported}}]\n"
             f"deliver: [{{kind: games, folder: {work}/learned}}]\n"
         )
         player = (
             f"share: [{{kind: games, folder: {work}/played}}]\n"
-            f"deliver: [{{kind: models, folder: {work}/loaded}}]\n"
+            f"deliver: [{{kind: models, folder: {work}/loaded}}, {{kind: npz, folder: {work}/imported}}]\n"
         )
         url = stack.enter_context(rsync_daemon(work))[1] if shutil.which("rsync") else ""
+        ssh = stack.enter_context(ssh_server(work)) if url else ""
         # A new peer waits a few seconds for other members before it publishes.
         peers = stack.enter_context(cluster(work, 2, own=[trainer, player], settle=0.5 if is_quick else 5.0))
-        yield Pair(work, peers, url, linger=0.0 if is_quick else 1.0, quiet=0.0 if is_quick else 5.0)
+        yield Pair(work, peers, url, ssh, linger=0.0 if is_quick else 1.0, quiet=0.0 if is_quick else 5.0)
 
 
 def one_round(pair: Pair, cases: list[str], megabytes: int, database: Path) -> Iterator[tuple[str, Sample]]:
@@ -166,6 +176,10 @@ def one_round(pair: Pair, cases: list[str], megabytes: int, database: Path) -> I
     if "database" in cases:
         source = shutil.copyfile(database, pair.work / database.name).rename(pair.work / "played/games.db")
         yield f"database of {megabytes:,} MB", pair.follow(source, pair.work / "learned")
+    if "arrays" in cases:
+        save_compressed(unfinished := pair.work / "boards.npz", megabytes * _MB, seed=0)
+        source = unfinished.rename(pair.work / "exported/boards.npz")
+        yield f"compressed npz of {megabytes:,} MB", pair.follow(source, pair.work / "imported")
 
 
 def main() -> int:
@@ -191,14 +205,11 @@ def main() -> int:
             with running_pair(top, is_quick=options.quick) as pair:
                 for title, sample in one_round(pair, options.only, megabytes, database):
                     samples.setdefault(title, []).append(sample)
-                    print(
-                        f"  {title}: {sample.seconds:.2f} s, rsync {sample.rsync_seconds:.2f} s", flush=True
-                    )
-    head = [f"medians of {rounds}", "seconds", "rsync", "ratio", "user s/GB", "CPU s/GB", "sent", "peak MB"]
+                    print(f"  {title}: {sample.seconds:.2f} s, ssh {sample.ssh_seconds:.2f} s", flush=True)
+    head = [f"medians of {rounds}", "seconds", "over ssh", "ratio", "unencrypted", "ratio"]
+    head += ["user s/GB", "CPU s/GB", "sent", "peak MB"]
     rows = [[title, *(f"{median(column):.2f}" for column in zip(*runs))] for title, runs in samples.items()]
     print(table(head, rows))
-    print("targets: 0.7 s for the small model; a ratio of 1.7 for checkpoints, and 2 for the database;")
-    print("2 user s/GB for the first checkpoint, and 4 for the database")
     return 0
 
 

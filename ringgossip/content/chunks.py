@@ -152,10 +152,10 @@ def _find_zstd() -> Any:
 
 zstd: Any = _find_zstd()
 
-# Chunks of at least this many bytes use zstd level 3, because level 1's match table is too small for a delta
-# base of 1 MiB. For 64 KiB, level 1 is as good.
+# Chunks of at least this many bytes use zstd level 3. For 64 KiB, level 1 is as good.
 _LARGE: Final = 2**18
 _LEVEL, _LEVEL_OF_LARGE = 1, 3
+_MIN_HASH_LOG: Final = 17  # as at level 3
 # zstd's minimum match length in bytes. Shorter matches, in ids and numbers, make game data 4 % larger.
 _MIN_MATCH: Final = 7
 _MAGIC: Final = bytes.fromhex("28b52ffd")
@@ -185,13 +185,22 @@ def compress(chunk: memoryview, base: memoryview | None = None, least_gain: floa
     least_gain = max(least_gain, MIN_GAIN)
     if base is None and len(chunk) >= _LARGE and not _may_shrink(chunk, least_gain):
         return None
-    level = _LEVEL if len(chunk) < _LARGE else _LEVEL_OF_LARGE
-    options = {zstd.CompressionParameter.compression_level: level}
-    if base is None:
-        options[zstd.CompressionParameter.min_match] = _MIN_MATCH
-    compressor = zstd.ZstdCompressor(options=options, zstd_dict=_prefix(base))
+    compressor = zstd.ZstdCompressor(options=_options(len(chunk), base), zstd_dict=_prefix(base))
     frame: bytes = compressor.compress(chunk, zstd.ZstdCompressor.FLUSH_FRAME)
     return frame if len(frame) < len(chunk) * (1 - least_gain) else None
+
+
+def _options(length: int, base: memoryview | None) -> dict[int, int]:
+    key = zstd.CompressionParameter
+    if base is None:
+        level = _LEVEL if length < _LARGE else _LEVEL_OF_LARGE
+        return {key.compression_level: level, key.min_match: _MIN_MATCH}
+    if length < _LARGE:
+        return {key.compression_level: _LEVEL}
+    # Level 1 makes a delta as small as level 3 does, but only if its window and table reach the whole base.
+    window_log = min(_WINDOW_LOG, (length + len(base) - 1).bit_length())
+    hash_log = max(_MIN_HASH_LOG, window_log - 4)
+    return {key.compression_level: _LEVEL, key.window_log: window_log, key.hash_log: hash_log}
 
 
 def _may_shrink(chunk: memoryview, least_gain: float) -> bool:

@@ -9,17 +9,28 @@ that are reported as unchecked. Stored members need no limit, since they cannot 
 Source: PKWARE APPNOTE 6.3.9, sections 4.3 to 4.5.
 """
 
+import os
 import struct
 import zlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import BinaryIO
 
+from isal import igzip_lib, isal_zlib
+
+from ringgossip._base.cores import usable_cores
 from ringgossip.errors import ArtifactRefused
 
 MAX_DIRECTORY_BYTES = 32 << 20
 MAX_INFLATED_BYTES = 16 << 30
 STEP_BYTES = 1 << 20
 
+_DEFLATED_STEP = 1 << 17  # Arrays grow about sevenfold, and should still be in the cache for their CRC.
+_LARGE_BYTES = 8 << 20
+_MAX_THREADS = 4  # The machine is training meanwhile.
 STORED = 0
 DEFLATED = 8
 
@@ -86,36 +97,61 @@ def read_head(file: BinaryIO, member: Member, length: int) -> bytes:
         raise ArtifactRefused(f"member {member.name!r} is damaged: {problem}") from None
 
 
-def check_crc(file: BinaryIO, member: Member) -> None:
+def _stored_pieces(fd: int, member: Member, step: int) -> Iterator[bytes]:
+    offset, end = member.data_offset, member.data_offset + member.stored_size
+    while offset < end:
+        if not (piece := os.pread(fd, min(step, end - offset), offset)):
+            raise ArtifactRefused(f"member {member.name!r} is cut short")
+        offset += len(piece)
+        yield piece
+
+
+def _inflated_pieces(fd: int, member: Member) -> Iterator[bytes]:
+    inflater = igzip_lib.IgzipDecompressor(igzip_lib.DECOMP_DEFLATE)
+    try:
+        for piece in _stored_pieces(fd, member, _DEFLATED_STEP):
+            yield inflater.decompress(piece, STEP_BYTES)
+            while not (inflater.eof or inflater.needs_input):
+                yield inflater.decompress(b"", STEP_BYTES)
+            if inflater.eof:
+                return
+        while not inflater.eof and (rest := inflater.decompress(b"", STEP_BYTES)):
+            yield rest  # It may hold output back after it has consumed all input.
+    except igzip_lib.IsalError as problem:  # type: ignore[misc]  # Its stub declares an instance.
+        raise ArtifactRefused(f"member {member.name!r} is damaged: {problem}") from None
+    if not inflater.eof:
+        raise ArtifactRefused(f"member {member.name!r} is cut short")
+
+
+def check_crc(fd: int, member: Member) -> None:
     """Read `member` in steps of 1 MiB; raise `ArtifactRefused` unless its size and CRC match."""
-    file.seek(member.data_offset)
-    inflate = zlib.decompressobj(-zlib.MAX_WBITS) if member.method == DEFLATED else None
-    left, produced, crc = member.stored_size, 0, 0
-    while left and produced <= member.size:
-        piece = file.read(min(left, STEP_BYTES))
-        if not piece:
-            raise ArtifactRefused(f"member {member.name!r} is cut short")
-        left -= len(piece)
-        if inflate is None:
-            crc, produced = zlib.crc32(piece, crc), produced + len(piece)
-            continue
-        try:
-            while piece and produced <= member.size:
-                inflated = inflate.decompress(piece, STEP_BYTES)
-                crc, produced = zlib.crc32(inflated, crc), produced + len(inflated)
-                piece = inflate.unconsumed_tail
-        except zlib.error as problem:
-            raise ArtifactRefused(f"member {member.name!r} is damaged: {problem}") from None
-    while inflate is not None and not inflate.eof and produced <= member.size:
-        # zlib may still hold buffered output after it has consumed all input.
-        inflated = inflate.decompress(b"", STEP_BYTES)
-        if not inflated:
-            raise ArtifactRefused(f"member {member.name!r} is cut short")
-        crc, produced = zlib.crc32(inflated, crc), produced + len(inflated)
+    produced = crc = 0
+    is_deflated = member.method == DEFLATED
+    for piece in _inflated_pieces(fd, member) if is_deflated else _stored_pieces(fd, member, STEP_BYTES):
+        crc, produced = isal_zlib.crc32(piece, crc), produced + len(piece)
+        if produced > member.size:
+            break
     if produced != member.size:
         raise ArtifactRefused(f"member {member.name!r} does not have the {member.size} bytes it states")
     if crc != member.crc:
         raise ArtifactRefused(f"member {member.name!r} is damaged: its CRC does not match")
+
+
+def _check_crcs(fd: int, members: list[Member]) -> None:
+    """Inflate large members side by side. One deflate stream cannot be split, so each takes one core."""
+    with ThreadPoolExecutor(min(_MAX_THREADS, usable_cores()), "ringgossip-inflate") as pool:
+        checks = []
+        for member in members:
+            check = partial(check_crc, fd, member)
+            if member.method == DEFLATED and member.size > _LARGE_BYTES:
+                with suppress(RuntimeError):  # If no thread can be started, this one does it.
+                    check = partial(pool.submit(check).result)
+            checks.append(check)
+        try:
+            for check in checks:
+                check()
+        finally:
+            pool.shutdown(cancel_futures=True)
 
 
 def check_members(file: BinaryIO, members: list[Member]) -> tuple[str, ...]:
@@ -124,14 +160,15 @@ def check_members(file: BinaryIO, members: list[Member]) -> tuple[str, ...]:
     Raises `ArtifactRefused` for the first that is damaged.
     """
     inflated = 0
-    unchecked = []
+    checked, unchecked = [], []
     for member in members:
         if member.method == DEFLATED:
             inflated += member.size
         if not member.readable or (member.method == DEFLATED and inflated > MAX_INFLATED_BYTES):
             unchecked.append(member.name)
         else:
-            check_crc(file, member)
+            checked.append(member)
+    _check_crcs(file.fileno(), checked)
     if not unchecked:
         return ()
     return (
