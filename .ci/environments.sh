@@ -83,9 +83,17 @@ install_frameworks() {  # those of the recipes
 }
 
 install_programs() {
+    debian_install rsync:rsync rclone:rclone sshd:openssh-server curl:curl ip:iproute2 nft:nftables \
+        shellcheck:shellcheck chromium:chromium chromedriver:chromium-driver
+}
+
+install_moosefs() {  # each test starts its own servers, in namespaces
+    debian_install mfsmaster:moosefs-master mfschunkserver:moosefs-chunkserver mfsmount:moosefs-client
+}
+
+debian_install() {  # debian_install PROGRAM:PACKAGE...
     local pair missing=()
-    for pair in rsync:rsync rclone:rclone sshd:openssh-server curl:curl ip:iproute2 nft:nftables \
-        shellcheck:shellcheck chromium:chromium chromedriver:chromium-driver; do
+    for pair in "$@"; do
         PATH="$PATH:/usr/sbin" command -v "${pair%%:*}" >/dev/null || missing+=("${pair##*:}")
     done
     [ "${#missing[@]}" -gt 0 ] || return 0

@@ -19,6 +19,11 @@ UNHEALTHY: Final = "unhealthy"
 
 # Code -> severity. Causes come before their symptoms, because the first problem is the peer's summary.
 # Codes are released: add one, with its row in docs/problems.md, but never rename one.
+# A token has only the first machine's address, but any member admits its holder.
+THROUGH_ANOTHER_MEMBER: Final = (
+    "if another member runs, start this peer with RINGGOSSIP_SEEDS=ITS_HOST:7946 in front of the same command"
+)
+
 CODES: Final = {
     "stopped": FATAL,
     "node_lost": FATAL,
@@ -72,6 +77,7 @@ CODES: Final = {
     "expiry_blocked": WARNING,
     "replica_written": WARNING,
     "journals_shared": WARNING,
+    "disk_size_unknown": WARNING,
     "disk_filling": WARNING,
     "protection_dropped": WARNING,
     "names_running_out": WARNING,

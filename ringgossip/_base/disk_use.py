@@ -10,6 +10,7 @@ class DiskUse:
     used: int
     free: int
     evictable: int = 0  # the part of `free` that our own optional files still take
+    is_plausible: bool = True  # False for a network volume that reports its provider's whole pool
 
     @property
     def share(self) -> float:
@@ -18,4 +19,4 @@ class DiskUse:
 
     def without(self, size: int) -> "DiskUse":
         """Return this reading with `size` bytes of optional files counted as free."""
-        return DiskUse(max(0, self.used - size), self.free + size, self.evictable + size)
+        return DiskUse(max(0, self.used - size), self.free + size, self.evictable + size, self.is_plausible)

@@ -5,7 +5,8 @@ process is affected: the snapshot helper gets its thresholds and its room with e
 """
 
 import os
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -23,23 +24,49 @@ class Disks:
     """The system's disks."""
 
     def usage(self, path: Path) -> Usage:
-        found = os.statvfs(path)
-        return Usage(
-            total=found.f_blocks * found.f_frsize,
-            used=(found.f_blocks - found.f_bfree) * found.f_frsize,
-            free=found.f_bavail * found.f_frsize,
-        )
+        if sys.platform == "darwin":
+            from ringgossip._base.macos import disk_blocks
+
+            size, total, free, available = disk_blocks(path)
+        else:
+            found = os.statvfs(path)
+            size, total, free, available = found.f_frsize, found.f_blocks, found.f_bfree, found.f_bavail
+        return Usage(total=total * size, used=(total - free) * size, free=available * size)
 
     def threshold(self, size: int) -> int:
         return size
 
 
 _disks = [Disks()]
+_limits: list[Callable[[Path, Usage], Usage]] = []
+_changed = [0]
 
 
 def usage(path: Path) -> Usage:
     """Return the usage of the file system of `path`. Raises `OSError`."""
-    return _disks[-1].usage(path)
+    found = _disks[-1].usage(path)
+    for limit in _limits.copy():
+        found = limit(path, found)
+    return found
+
+
+@contextmanager
+def limited(limit: Callable[[Path, Usage], Usage]) -> Iterator[None]:
+    """Pass each result of `usage` through `limit` for the duration of the block: see `volumes.py`."""
+    _limits.append(limit)
+    try:
+        yield
+    finally:
+        _limits.remove(limit)
+
+
+def note_change(size: int) -> None:
+    """Count bytes that this process has written or deleted. It is an estimate, and so needs no lock."""
+    _changed[0] += size
+
+
+def changed_bytes() -> int:
+    return _changed[0]
 
 
 def threshold(size: int) -> int:

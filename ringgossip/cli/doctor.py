@@ -17,8 +17,10 @@ from typing import Any
 import click
 import trio
 
+from ringgossip._base import disks
 from ringgossip._base.paths import exists, is_dir
 from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
+from ringgossip._base.volumes import Volume
 from ringgossip.cli.config import draft_of_new_node
 from ringgossip.cli.data_disk import LAYERS, check_data_disk, file_system_of
 from ringgossip.cli.last_start import with_last_flags
@@ -46,6 +48,7 @@ from ringgossip.net.sockets import look_up
 from ringgossip.net.tls import Handshaker, Refused
 from ringgossip.node.housekeeping import expiry
 from ringgossip.node.monitoring.membership_problems import address_taken
+from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.results import folders_to_json
 from ringgossip.node.seed_names import addresses_of
 from ringgossip.problems import ERROR, HEALTHY, Problem
@@ -211,7 +214,10 @@ def check_updates(config: PeerConfig) -> list[Finding]:
 def check_disk(config: PeerConfig) -> list[Finding]:
     """Check free space against the `disk:` rules."""
     above = next(folder for folder in (config.data, *config.data.absolute().parents) if exists(folder))
-    use, rules = disk_use(above), config.disk
+    with disks.limited(Volume((config.data, *config.folders), config.disk.size_bytes).limit):
+        use, rules = disk_use(above), config.disk
+    for found in unknown_sizes(config):
+        return [unknown("disk", found.message)]
     if use is None:
         return [unknown("disk", f"the file system of {above} does not report its usage")]
     text = f"{bytes_text(use.free)} free, {use.share:.0%} used"

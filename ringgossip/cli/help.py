@@ -32,6 +32,7 @@ PARTS = {
         "retention": "roll back a bad model, expire old data, and free disk space",
         "operation": "check and monitor a cluster, and run a peer as a service or in a container",
         "renting": "add rented machines or Slurm jobs, and survive the loss of a spot instance",
+        "volumes": "work on a rented network volume, and state its size",
         "members": "enroll a machine, remove one, or lock out a stolen one",
         "recovery": "back up the keys, replace the first machine, or start over",
         "bucket": "keep a copy in S3 or on a NAS, and give all machines back",

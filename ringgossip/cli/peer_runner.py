@@ -22,6 +22,7 @@ from ringgossip.cli.output import print_json, say
 from ringgossip.cli.peer_options import check_shares, narrowed_flags
 from ringgossip.cli.systemd import ServiceManager
 from ringgossip.errors import OperationFailed, RinggossipError, only_error
+from ringgossip.problems import THROUGH_ANOTHER_MEMBER
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -265,7 +266,7 @@ class _PeerRunner:
         if peer.monitor.other_seeds and not has_answer:
             seeds = ", ".join(map(str, self._config.seeds)) or "the known addresses"
             text = f"alone: no member answers at {seeds} yet; is one running there, with its port open?"
-            self._journal.tell(text, "warning")
+            self._journal.tell(f"{text} Or, {THROUGH_ANOTHER_MEMBER}", "warning")
 
     async def _reload(self, peer: "Peer") -> None:
         """Reload the configuration on every SIGHUP; if it is invalid, keep the old one."""

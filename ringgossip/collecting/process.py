@@ -8,7 +8,6 @@ to blame if the process is killed.
 
 import json
 import os
-import shutil
 import sqlite3
 import sys
 import threading
@@ -21,8 +20,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from ringgossip._base import disks
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.text import bytes_text
+from ringgossip._base.volumes import Volume
 from ringgossip.collecting.faults import describe
 from ringgossip.collecting.games import MAX_DATABASES, MAX_GAME_BYTES, Rules
 from ringgossip.collecting.merging import Merger
@@ -86,6 +87,7 @@ class Collecting:
 
     def __init__(self, folder: Path, settings: dict[str, Any], orders: _Orders) -> None:
         self._folder = folder
+        self._volume = Volume(map(Path, settings.get("folders", ())), settings.get("size_bytes"))
         self._min_free = int(settings["min_free_bytes"])
         games = Rules(
             max_game_bytes=settings.get("max_game_bytes", MAX_GAME_BYTES),
@@ -223,7 +225,7 @@ class Collecting:
         self._failures[merger, source.key] = _Failure(reason, count, source, retry_at)
 
     def _has_space(self, behind: int) -> bool:
-        free = shutil.disk_usage(self._folder).free
+        free = self._volume.limit(self._folder, disks.usage(self._folder)).free
         self._paused = ""
         if free < self._min_free:
             least = bytes_text(self._min_free)

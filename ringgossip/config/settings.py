@@ -365,6 +365,9 @@ class DiskRules:
         "room for the history of shared folders; none: a tenth of the disk, up to 20 GB",
         default=None,
     )
+    size_bytes: int | None = key(
+        size(1), "the room that this peer's folders may take on a disk; none: what it reports", default=None
+    )
 
     def __post_init__(self) -> None:
         if not 0 < self.resume_percent <= self.stop_percent <= 100:

@@ -18,7 +18,7 @@ _VARYING: Final = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 
-Position = tuple[int, tuple[int, ...], str]
+Position = tuple[int, tuple[int, ...], int, str]
 
 
 class Stamped(Protocol):
@@ -71,15 +71,18 @@ def is_mirrored(record: Record) -> bool:
     return bool(record.series) and record.series == mirror_series(record.kind, record.name)
 
 
-def position_at(time: int, name: str) -> Position:
-    """Return the sort key of a name with this time. In a tie `step-9` comes before `step-10`."""
-    return time, numbers(name), name
+def position_at(time: int, name: str, seen_at: int = 0) -> Position:
+    """Return the sort key of a name with this time, which may have only whole seconds.
+
+    In a tie `step-9` comes before `step-10`, and otherwise what its peer has seen or published first.
+    """
+    return time, numbers(name), seen_at, name
 
 
 def position(record: Record) -> Position:
     """Return the sort key that puts the newest name of a series last. It begins with Unix milliseconds."""
     life = record.life
-    return position_at(life.position or life.saved_at or life.published_at, record.name)
+    return position_at(life.position or life.saved_at or life.published_at, record.name, life.published_at)
 
 
 def folders_above(name: str) -> list[str]:

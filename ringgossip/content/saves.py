@@ -55,6 +55,15 @@ def is_committed(record: Record) -> bool:
     return COMMITTED.encode() in record.packed_metadata and record.metadata.get(COMMITTED) is True
 
 
+def writing_order(record: Record) -> tuple[int, bool, int]:
+    """Return the sort key of a file in its save.
+
+    With times in whole seconds, many tie. A `latest` or a marker is written after what it names, and is
+    smaller, or else has had its name before.
+    """
+    return record.life.modified_ns, not record.size or record.sequence > record.life.since + 1, -record.size
+
+
 def pack_save(files: Sequence[SavedFile], earlier: Sequence[SavedFile] = ()) -> dict[str, bytes]:
     """Return `Life.partners` for each file of one save.
 

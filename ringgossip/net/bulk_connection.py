@@ -8,8 +8,10 @@ over all such connections of a link.
 import contextlib
 import hashlib
 import os
+import select
 import socket
 import struct
+import sys
 import threading
 
 import trio
@@ -26,6 +28,8 @@ from ringgossip.net.tcp import limit_unsent, limit_wakeups, tune
 MAGIC = b"ringlane"
 TOKEN_BYTES = 16
 
+# On macOS `MSG_DONTWAIT` does not keep a send from blocking. There the socket never blocks, and `poll` waits.
+_BLOCKS = sys.platform == "linux"
 _RECHECK_SECONDS = 5  # A thread blocked in the kernel checks this often whether it should exit.
 
 
@@ -69,7 +73,7 @@ class BulkConnection:
             self.opener.read_head(await receive_exactly(self.socket, self.opener.head_bytes))
         except OSError as error:
             raise OSError(f"the bulk connection ended during its handshake ({error})") from None
-        self.socket.setblocking(True)
+        self.socket.setblocking(_BLOCKS)
         timeout = struct.pack("@ll", _RECHECK_SECONDS, 0)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
@@ -81,6 +85,12 @@ class BulkConnection:
             self.socket.shutdown(socket.SHUT_RDWR)
         with self._sending, self._receiving:
             self.socket.close()
+
+    def _await(self, event: int) -> None:
+        if not (_BLOCKS or self.closed):
+            poll = select.poll()
+            poll.register(self.socket, event)
+            poll.poll(1000 * _RECHECK_SECONDS)
 
     # --- sending ---------------------------------------------------------------------------------
 
@@ -103,6 +113,8 @@ class BulkConnection:
         rest = self.unsent
         try:
             with self._sending:
+                if wait:
+                    self._await(select.POLLOUT)
                 count = self.socket.sendmsg(rest, (), 0 if wait else socket.MSG_DONTWAIT)
         except BlockingIOError:
             return False
@@ -165,6 +177,8 @@ class BulkConnection:
     def _receive(self, buffer: memoryview, flags: int) -> int:
         try:
             with self._receiving:
+                if flags == socket.MSG_WAITALL:
+                    self._await(select.POLLIN)
                 count = self.socket.recv_into(buffer, 0, flags)
         except BlockingIOError:
             return 0

@@ -175,6 +175,8 @@ class Collector:
         first = {
             "folder": str(self._engine.store.data / FOLDER),
             "min_free_bytes": settings.min_free_bytes,
+            "size_bytes": self._engine.config.disk.size_bytes,
+            "folders": [str(folder) for folder in (self._engine.config.data, *self._engine.config.folders)],
             "games_at_once": settings.games_at_once,
             "max_game_bytes": settings.max_game_bytes,
             "max_databases": settings.max_databases,

@@ -131,8 +131,8 @@ class Housekeeping:
         await trio.sleep(_STARTUP_DELAY)
         while True:
             try:
-                await self._measure_disk()
                 reason = await self._workers.call(self._store.why_unwritable)
+                await self._measure_disk()
             except OperationFailed as error:  # no worker thread could be started
                 reason = str(error)
             if reason is not None:

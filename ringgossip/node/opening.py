@@ -14,7 +14,10 @@ from threading import Lock
 
 import trio
 
+from ringgossip._base import disks
+from ringgossip._base.descriptors import raise_descriptor_limit
 from ringgossip._base.log import log
+from ringgossip._base.volumes import Volume
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.content.record import Record
 from ringgossip.errors import CredentialsError, OperationFailed, PeerGone
@@ -33,6 +36,7 @@ from ringgossip.node.faults import first_of
 from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.monitoring.disk_forecast import sample_disk
+from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.own_address import own_addresses
 from ringgossip.node.peer import Peer
 from ringgossip.node.publisher import Publisher
@@ -106,9 +110,12 @@ async def open_runtime_peer(
     Raises `ConfigError`, `CredentialsError`, `StoreError` or `OperationFailed` before anything is sent. If
     the peer later stops on an error, the block is cancelled and the error is raised.
     """
+    settings = config if isinstance(config, PeerConfig) else load_config(Path(config))
+    volume = Volume((settings.data, *settings.folders), settings.disk.size_bytes)
     try:
-        async with _opened(config, embedded, ports, executor) as peer:
-            yield peer
+        with disks.limited(volume.limit):
+            async with _opened(settings, volume, embedded, ports, executor) as peer:
+                yield peer
     except BaseExceptionGroup as group:
         # The nursery is an implementation detail: give the caller the plain exception.
         if len(group.exceptions) == 1:
@@ -118,9 +125,9 @@ async def open_runtime_peer(
 
 @asynccontextmanager
 async def _opened(
-    config: PeerConfig | str | Path, embedded: bool, ports: Ports | None, executor: Executor | None
+    settings: PeerConfig, volume: Volume, embedded: bool, ports: Ports | None, executor: Executor | None
 ) -> AsyncIterator[Peer]:
-    settings = config if isinstance(config, PeerConfig) else load_config(Path(config))
+    raise_descriptor_limit()
     credentials = Credentials.load(settings.credentials, extendable=True)
     _check_identity(settings, credentials)
     ports = ports or open_ports(settings.listen)
@@ -141,7 +148,8 @@ async def _opened(
         pools = ThreadPools(mailbox)
         web = None
         try:
-            warnings: list[Problem] = []
+            store.on_quota_exceeded = volume.quota_exceeded
+            warnings = await trio.to_thread.run_sync(lambda: list(unknown_sizes(settings)))
             if settings.chunks is not None:
                 web = await trio.to_thread.run_sync(
                     _open_https, settings, settings.chunks, credentials, warnings.append
@@ -151,7 +159,7 @@ async def _opened(
             publisher, deliveries = Publisher(engine), Deliveries(engine)
             shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)
             await trio.to_thread.run_sync(shares.dropped.load)
-            peer = Peer(engine, publisher, shares, deliveries, collector)
+            peer = Peer(engine, publisher, shares, deliveries, collector, volume)
             authority = credentials.authority.public_key_bytes
             # A backup of the keys may also have been unpacked over a cluster that `start` had just made.
             if is_restored or is_of_other_authority(store.restored.flags, authority):

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import trio
 
+from ringgossip._base.volumes import Volume
 from ringgossip.api.client import Client
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
@@ -40,7 +41,9 @@ class Peer:
         shares: Shares,
         deliveries: Deliveries,
         collector: Collector,
+        volume: Volume,
     ) -> None:
+        self._volume = volume
         self._engine = engine
         self._deliveries = deliveries
         self.contents = Contents(engine)
@@ -157,6 +160,7 @@ class Peer:
         """Apply the rules and limits of `config`."""
         self._engine.require_open()
         changes = self._engine.reload(config)
+        self._volume.configure((self.data, *self.config.folders), self.config.disk.size_bytes)
         if "deliver" in changes[0] or self._engine.config.keep:
             self._deliveries.rules_changed()
         return changes

@@ -9,6 +9,7 @@ disk, a damaged file or a lost replica is reported in one line, and the store ke
 """
 
 import contextlib
+import errno
 import os
 import shutil
 import sqlite3
@@ -17,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
+from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.disks import threshold
@@ -111,6 +113,7 @@ class Store:
         self._holdings = Holdings(layout=layout, index=index, on_problem=on_problem, on_lost=on_lost)
         self.archive = StoredArchive(index, on_problem)
         self._space = Space(layout.data, min_free_bytes=threshold(min_free_bytes))
+        self.on_quota_exceeded: Callable[[], None] = _ignore
         self._spares = Spares(holdings=self._holdings, space=self._space, in_place=not shared)
         self._live = live = LiveDatabases(
             holdings=self._holdings,
@@ -573,6 +576,7 @@ class Store:
             if evicted:
                 self._holdings.copies.forget_previous(record.key)
         self._receiving.note_hashed(record)
+        disks.note_change(record.size if evicted else 0)
         return dropped
 
     # --- housekeeping --------------------------------------------------------------------------------
@@ -684,6 +688,8 @@ class Store:
         except OSError as problem:
             with contextlib.suppress(OSError):
                 remove(probe)
+                if problem.errno == errno.EDQUOT:
+                    self.on_quota_exceeded()
             return str(store_error(problem, f"{data} cannot be written"))
         except StoreError as problem:
             return str(problem)

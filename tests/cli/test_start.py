@@ -2,12 +2,13 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,7 @@ def no_peer(monkeypatch: pytest.MonkeyPatch) -> None:
 def running(*words: str) -> Iterator[str]:
     """Run a command until the block ends, and yield what it printed until it was ready."""
     said = Path(f"{words[0]}.out")
+    said.unlink(missing_ok=True)  # Another peer may still write to it.
     with said.open("w") as out:
         process = subprocess.Popen([sys.executable, "-m", "ringgossip", *words], stdout=out, stderr=out)
     try:
@@ -229,3 +231,25 @@ async def test_advertised_address_does_not_replace_the_seeds_of_the_users_token(
     addresses = {"RINGGOSSIP_LISTEN": "127.0.0.1:0", "RINGGOSSIP_ADVERTISE": "127.0.0.1:2"}
     async with open_peer(load_config(None, addresses, data=file.parent)):
         assert read_token(file.read_text().strip()).seeds == ("localhost:1", "127.0.0.1:2")
+
+
+@pytest.mark.slow
+def test_machine_joins_through_another_member_while_the_first_is_down(
+    capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait = ["wait", "models", "--all", "--delivered", "--data"]
+    replacement = ["join", "@a/join.token", "--data", "c", "--deliver", "models=of-c"]
+    with ExitStack() as later:
+        with running(*START):
+            said = later.enter_context(
+                running("join", "@a/join.token", "--data", "b", "--deliver", "models=m")
+            )
+            Path("net.bin").write_text("weights")
+            assert main(["publish", "models", "net.bin", "--copies", "1", "--data", "a"]) == 0
+        with running(*replacement):
+            assert main([*wait, "c", "--timeout", "1"]) != 0
+            assert "RINGGOSSIP_SEEDS=" in capsys.readouterr().err
+        monkeypatch.setenv("RINGGOSSIP_SEEDS", re.search(r"ready: \S+ at ([\d.:]+)", said)[1])
+        with running(*replacement):
+            assert main([*wait, "c", "--timeout", str(TIMEOUT)]) == 0
+    assert Path("of-c/net.bin").read_text() == "weights"

@@ -67,6 +67,7 @@ SITUATIONS = (
     "token renewed",
     "data folder lost",
     "disk ran short",
+    "on a network volume",
     "writer stayed connected",
     "writer died in a transaction",
     "games deleted",

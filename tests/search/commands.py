@@ -42,7 +42,8 @@ class _FromFlags(Machine):
     def _file(self) -> Path:
         """Write node.yaml. In a drawn story it only scales the defaults to the disk."""
         keys = {key: value for key, value in self.settings.items() if key not in ("share", "deliver", "may")}
-        (path := self.disk / "node.yaml").write_text(json.dumps({"disk": default_limits()} | keys))
+        limits = default_limits() | keys.get("disk", {})
+        (path := self.disk / "node.yaml").write_text(json.dumps(keys | {"disk": limits}))
         return path
 
     def _reader(self, **more: str) -> Callable[..., PeerConfig]:

@@ -4,17 +4,22 @@ A disk only reports that it is full, and writes still succeed. For ENOSPC, see `
 """
 
 import os
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 from ringgossip._base import disks
 from ringgossip.config.settings import DiskRules
 from ringgossip.content.chunks import TINY_BYTES
+from ringgossip.storage.files import openers
 from ringgossip.storage.layout import allocated
 
 _SCALE = 1024
 _CAPACITY = 64 * 2**20
+_POOL = 10**15
+_FUSE = 0x65735546
 
 
 def default_limits() -> dict[str, int]:
@@ -31,11 +36,42 @@ def deleted_but_open(top: Path) -> Iterator[Path]:
                 yield descriptor
 
 
+@contextmanager
+def network_volumes(volumes: Collection[Path]) -> Iterator[None]:
+    """Let these folders be FUSE mounts, without events or leases, whose mtimes have whole seconds.
+
+    The ctime stays exact. It follows the real clock, in a second of which a whole story can pass.
+    """
+    file_system, utime = openers._file_system, os.utime
+
+    def is_on_volume(file: int | str | Path) -> bool:
+        path = Path(f"/proc/self/fd/{file}").readlink() if isinstance(file, int) else Path(file)
+        return any(map(path.is_relative_to, volumes))
+
+    def coarse_utime(file: int | str | Path, times: tuple[float, ...] | None = None, **more: Any) -> None:
+        if is_on_volume(file):
+            times = times and tuple(map(int, times))
+            if "ns" in more:
+                more["ns"] = tuple(ns - ns % 10**9 for ns in more["ns"])
+        utime(file, times, **more)
+
+    with ExitStack() as patches:
+        if volumes:
+            patches.enter_context(patch.object(os, "utime", coarse_utime))
+            patches.enter_context(
+                patch.object(
+                    openers, "_file_system", lambda fd: _FUSE if is_on_volume(fd) else file_system(fd)
+                )
+            )
+        yield
+
+
 class SmallDisks(disks.Disks):
     """Each folder in `top` is a disk of its own."""
 
-    def __init__(self, top: Path) -> None:
+    def __init__(self, top: Path, volumes: Collection[Path] = ()) -> None:
         self._top = top
+        self._volumes = volumes
         self._ballast: dict[Path, int] = {}  # bytes of the user's other files
 
     def threshold(self, size: int) -> int:
@@ -43,6 +79,8 @@ class SmallDisks(disks.Disks):
 
     def usage(self, path: Path) -> disks.Usage:
         disk = self._top / Path(path).relative_to(self._top).parts[0]
+        if disk in self._volumes:
+            return disks.Usage(total=_POOL, used=_POOL // 2, free=_POOL // 2)
         used = min(_CAPACITY, self._used(disk) + self._ballast.get(disk, 0))
         return disks.Usage(total=_CAPACITY, used=used, free=_CAPACITY - used)
 

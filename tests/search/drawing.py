@@ -2,6 +2,7 @@
 
 Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`runs.py`). Those four
 and two others run `start` and `join`, with default settings. In one, a trainer commits (`commits.py`).
+Every seventh seed has network volumes.
 """
 
 import json
@@ -166,7 +167,19 @@ def draw(seed: int) -> Data:
         choice = Random(seed).choice
         keys = {"repair_after_seconds": choice((0, 40)), "disk": {"history_bytes": choice((0, 100_000))}}
         story["peers"] = [keys | peer for peer in story["peers"]]
+    if seed % 7 == 3:
+        _put_on_volumes(story, Random(seed))
     return story
+
+
+def _put_on_volumes(story: Data, random: Random) -> None:
+    """Give most machines a network volume, half of them with its size. No peer sees other files fill one."""
+    filled = {step["fill_disk"]["by"] for step in story["workload"] if "fill_disk" in step}
+    for peer in story["peers"]:
+        if not filled & {peer["name"], "all"} and random.random() < 0.7:
+            peer["volume"] = True
+            if random.random() < 0.5:
+                peer["disk"] = peer.get("disk", {}) | {"size_bytes": 128 * 2**20}
 
 
 def _draw(seed: int) -> Data:

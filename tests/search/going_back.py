@@ -13,7 +13,7 @@ from tests.search.machine import Machine
 
 # A story with one of these steps or settings has no room to spare, or versions that no folder has shared.
 _STEPS = {"publish", "offload", "gc", "change", "retire_gone", "fill_disk"}
-_SETTINGS = {"retention", "keep", "quota", "disk"}
+_SETTINGS = {"retention", "keep", "quota", "disk", "volume"}
 
 
 class EarlierModels:

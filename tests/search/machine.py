@@ -74,6 +74,8 @@ class Machine:
         self.settings = dict(settings)
         self.name: str = self.settings.pop("name")
         self.settings.pop("command", None)
+        self.is_on_volume = self.settings.pop("volume", False)
+        history.reached["on a network volume"] += self.is_on_volume
         self.node = self.name  # A token gives the node another name than its machine's.
         self.disk = top / self.name
         self.data, self.work, self.inbox = (self.disk / name for name in ("data", "work", "in"))

@@ -19,7 +19,7 @@ from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
 from tests.search.commands import MACHINES
 from tests.search.commits import CommitOracle
-from tests.search.disks import SmallDisks
+from tests.search.disks import SmallDisks, network_volumes
 from tests.search.extracts import DeletedGames, Extractions, UnsentGames
 from tests.search.files import MEMORY
 from tests.search.going_back import EarlierModels
@@ -85,9 +85,10 @@ class Play(logging.Handler):
             self._deleted_games = DeletedGames(self.history)
             self._extractions = Extractions(self.history)
             self._earlier_models = EarlierModels(self.story, self.history)
-            self._disks = SmallDisks(top)
+            volumes = [machine.disk for machine in machines if machine.is_on_volume]
+            self._disks = SmallDisks(top, volumes)
             try:
-                with disks.use(self._disks), _counting_early_finishes(self.history):
+                with disks.use(self._disks), network_volumes(volumes), _counting_early_finishes(self.history):
                     virtual_time.run(self._play, self._clock_offset())
             except Exception:
                 self._findings.append(Finding("exception", "", "", traceback.format_exc()))

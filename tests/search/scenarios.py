@@ -9,6 +9,7 @@ import trio
 from ringgossip.identity.authority import create_cluster
 from tests.search import virtual_time
 from tests.search.commands import MACHINES
+from tests.search.disks import network_volumes
 from tests.search.history import History
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
@@ -38,7 +39,8 @@ def on(**nodes: dict) -> Callable[[Callable[..., Awaitable[None]]], Callable[[Pa
                 for name, keys in nodes.items()
             ]
             try:
-                virtual_time.run(lambda: play(machines), 3600.0)
+                with network_volumes([machine.disk for machine in machines if machine.is_on_volume]):
+                    virtual_time.run(lambda: play(machines), 3600.0)
             finally:
                 for one in machines:
                     one.ports.close()

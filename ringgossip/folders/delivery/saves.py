@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import is_committed
+from ringgossip.content.saves import is_committed, writing_order
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.content.steps import numbered_folders
@@ -240,7 +240,7 @@ class SaveDeliveries:
         if _follows_the_batch(record) or not versions.lacks(slot, record):
             return Swap()
         if slot not in self._due:
-            save = sorted(self._with_other_shares(record, versions), key=lambda file: file.life.modified_ns)
+            save = sorted(self._with_other_shares(record, versions), key=writing_order)
             files = ((versions.slot(file.name), file) for file in save if not _follows_the_batch(file))
             due = tuple(other for other, file in files if other and versions.lacks(other, file))
             self._due |= dict.fromkeys((slot, *due), due)

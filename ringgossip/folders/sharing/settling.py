@@ -20,9 +20,9 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from ringgossip._base.bounded import put_newest
-from ringgossip._base.signature import Signature
+from ringgossip._base.signature import FINE_TICK, Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.order import pattern_of, position_at
+from ringgossip.content.order import Position, pattern_of, position_at
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Scalar
 from ringgossip.folders.sharing.early import Change, EarlyFinish, Form
@@ -90,6 +90,10 @@ class Seen:
         state = self.signature.size, self.signature.mtime
         self.reading = self.reading._replace(finished=state, as_far_as_written=False)
         self.unsettled_since = math.inf
+
+    def may_hide_a_write(self, signature: Signature, read_at: float) -> bool:
+        """Return whether a commit after this time may have left a database's coarse times as they were."""
+        return signature.tick > FINE_TICK and read_at < self.since + signature.tick / 1e9
 
     @property
     def is_in_doubt(self) -> bool:
@@ -335,7 +339,12 @@ class Settling:
 
     def in_order(self, names: Iterable[str], found: Mapping[str, Signature]) -> list[str]:
         """Sort names as they are to be signed: the oldest first."""
-        return sorted(names, key=lambda name: position_at(self.scanner.modified(name, found[name]), name))
+
+        def order(name: str) -> Position:
+            seen_at = round(1000 * self.seen[name].since) if name in self.seen else 0
+            return position_at(self.scanner.modified(name, found[name]), name, seen_at)
+
+        return sorted(names, key=order)
 
     def is_database(self, name: str) -> bool:
         """Return whether a file is published at the pace of its snapshots, and in no order."""

@@ -45,7 +45,7 @@ class Run(NamedTuple):
     key: ArtifactKey
     sequence: int
     ended: Callable[[], None]
-    age: _Age = (False, (0, (), ""))  # Smaller ones run first.
+    age: _Age = (False, (0, (), 0, ""))  # Smaller ones run first.
     is_early: Callable[[], bool] = lambda: False  # It stays in the queue while this returns True.
 
 

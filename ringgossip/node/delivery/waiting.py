@@ -21,6 +21,7 @@ from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
+from ringgossip.problems import THROUGH_ANOTHER_MEMBER
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
 from ringgossip.storage.holdings.table import is_database
@@ -200,8 +201,9 @@ class WaitForAll:
         if self._first_contact.is_awaited(self._kind):
             raise TimedOut(
                 "at the timeout, this node has reached no member that was here before it and read no "
-                f"bucket, so it does not know which {self._kind} there are: start such a member; in a new "
-                "cluster, start all `seeds:`; if all is lost, go on without waiting"
+                f"bucket, so it does not know which {self._kind} there are: start such a member; "
+                f"{THROUGH_ANOTHER_MEMBER}; in a new cluster, start all `seeds:`; "
+                "if all is lost, go on without waiting"
             )
         self._excuse_superseded()
         for path, why in self._missing.items():

@@ -12,7 +12,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.tally import Tally
-from ringgossip.problems import HEALTHY, UNHEALTHY, Problem, problem, urgency, verdict
+from ringgossip.problems import HEALTHY, THROUGH_ANOTHER_MEMBER, UNHEALTHY, Problem, problem, urgency, verdict
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.status.explaining import Stall
 from ringgossip.results import Health
@@ -127,7 +127,7 @@ def _alone(facts: Facts) -> Iterator[Problem]:
         )
     else:
         return
-    yield problem("alone", f"alone: {who}", f"{check} port is open for TCP and UDP")
+    yield problem("alone", f"alone: {who}", f"{check} port is open for TCP and UDP; {THROUGH_ANOTHER_MEMBER}")
 
 
 def summary_of(facts: Facts, listed: int, here: int) -> str:

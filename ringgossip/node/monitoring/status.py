@@ -230,7 +230,11 @@ class Monitor:
         """Return the one list that every view shows: the problems of all subsystems."""
         engine, core, now, wall = self._engine, self._engine.core, trio.current_time(), wall_time()
         found = [
-            *self._fixed,
+            *(
+                old
+                for old in self._fixed
+                if old.code != "disk_size_unknown" or not self.config.disk.size_bytes
+            ),
             *problems_in(facts),
             *self.first_contact.problems(),
             *core.query.problems(now),

@@ -239,6 +239,8 @@ class Attempts:
             if self.sidecars is not None and prepared.root == published.record.root:
                 self.sidecars.published(name, signature, published.record)
             seen.done, seen.done_at, seen.waited = signature, started, False
+            if prepared.evidence is Evidence.SNAPSHOT and seen.may_hide_a_write(signature, started):
+                seen.done = signature._replace(mtime=0)  # So it is read once more.
             seen.changed_at = started  # of whatever was written meanwhile
             seen.content = Target.of(self.share.kind, self.share.name_of(name), prepared.root.hex())
             seen.evidence, seen.rewritten_at = prepared.evidence, math.inf

@@ -3,10 +3,12 @@
 The files that changed last, and their WALs, are held by `O_PATH` descriptors (open(2)). Closing one drops no
 POSIX lock of this process, and `/proc` leads from it to the file, wherever that is now. The scan that misses
 a file publishes it once more, before a new file of its name, and closes the descriptors. So a deleted file
-keeps its space only for one scan and one snapshot. Files on a network disk are not held: NFS would keep a
-deleted one under a hidden name, and its folder could not be removed.
+keeps its space only for one scan and one snapshot. Files on NFS are not held: it would keep a deleted one
+under a hidden name, and its folder could not be removed.
 
-If the file cannot be read safely, `status` names it, and a drain fails while it is where it was moved to.
+If the file cannot be read safely, `status` names it, and a drain fails while it is where it was moved to. If
+it was not held, nothing shows what was written after the last scan, or whether the file still exists. Then a
+drain fails until it is back.
 """
 
 import stat
@@ -69,6 +71,7 @@ class _Departure(NamedTuple):
     location: Path | None = None
     readable_at: Path | None = None
     obstacle: str = ""
+    is_followed: bool = True
 
 
 class Departures:
@@ -111,7 +114,13 @@ class Departures:
             departure: at
             for departure, at in self._unpublished.items()
             if departure.location is None or inode_at(departure.location) == departure.inode
+            if departure.is_followed or not self._is_back(departure)
         }
+
+    def _is_back(self, departure: _Departure) -> bool:
+        """The next file may get the inode of one that was moved to another disk, but begins smaller."""
+        same = (file for file in self._files.values() if file.inode == departure.inode)
+        return any(file.signature.size >= departure.state.size for file in same)
 
     def _empty_files(self) -> dict[str, Signature]:
         """A writer that buffers may fill its file only when it closes it, just before the move."""
@@ -183,8 +192,8 @@ class Departures:
 
     def _departure(self, name: str, file: _File) -> _Departure:
         departure = _Departure(name, file.state(), file.done, file.inode)
-        if file.main is None:
-            return departure._replace(obstacle="this disk or system cannot follow a file")
+        if file.main is None or not file.main.is_usable:
+            return departure._replace(obstacle="this disk or system cannot follow a file", is_followed=False)
         location = file.main.location()
         departure = departure._replace(location=location)
         if file.wal is None:
@@ -225,7 +234,8 @@ class Departures:
         # If the name has another file now, the last attempt may have read that one.
         seen = None if departure.name in self._found else attempts.settling.seen.get(departure.name)
         published = seen.done if seen is not None and seen.content is not None else None
-        if not state.size or any(map(state.same_file, filter(None, (published, departure.done)))):
+        is_known = not state.size or any(map(state.same_file, filter(None, (published, departure.done))))
+        if is_known and departure.is_followed:
             return True
         record = None if attempts.records is None else attempts.records.listed(departure.name)
         # `offload` publishes a file itself, and then deletes it.
@@ -240,15 +250,22 @@ class Departures:
 
     def stranded(self) -> list[Path]:
         """Return the moved files whose last games would be lost with this machine."""
-        return [departure.location for departure in self._unpublished if departure.location is not None]
+        left = (gone for gone in self._unpublished if gone.location or not gone.is_followed)
+        return [gone.location or self._folder / gone.name for gone in left]
 
     def problems(self) -> Iterator[Problem]:
         """Yield a warning for each file that left with changes which could not be published."""
         for departure, at in self._unpublished.items():
-            if departure.location is not None or trio.current_time() < at + _WARNING_SECONDS:
+            if departure.location or not departure.is_followed or trio.current_time() < at + _WARNING_SECONDS:
                 yield self._problem(departure)
 
     def _problem(self, departure: _Departure) -> Problem:
+        if not departure.is_followed:
+            return problem(
+                "not_published",
+                f"{self._folder / departure.name} has left, perhaps with unsent games: {departure.obstacle}",
+                "put it back, or restart the peer to give it up; next time, use `ringgossip offload`",
+            )
         how = "was removed" if departure.location is None else f"was moved to {departure.location}"
         return problem(
             "not_published",

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ringgossip._base.signature import Signature
 from ringgossip.storage.files.disk import open_inside
-from ringgossip.storage.files.openers import is_local
+from ringgossip.storage.files.openers import is_nfs
 
 
 class Held:
@@ -20,11 +20,15 @@ class Held:
         self.path = Path(f"/proc/{os.getpid()}/fd/{self._fd}")  # The snapshot helper can open it too.
         self._first = Signature.of(os.fstat(self._fd))
         self.inode = self._first.inode
-        self.is_usable = is_local(self._fd) and inode_at(self.path) == self.state().inode
+        self.is_usable = not is_nfs(self._fd) and inode_at(self.path) == self.inode
 
     def state(self) -> Signature:
         """Return the file's signature, which a rename or a deletion alone does not change."""
-        state = Signature.of(os.fstat(self._fd))
+        try:
+            state = Signature.of(os.fstat(self._fd))
+        except OSError:  # A file server may forget a deleted file.
+            self.is_usable = False
+            return self._first
         return self._first if state.same_file(self._first) else state
 
     def location(self) -> Path | None:

@@ -92,6 +92,8 @@ class Trash:
         if (given := self._rules.settings.disk.history_bytes) is not None:
             return given
         disk = self._disk
+        if disk is not None and not disk.is_plausible:
+            return 0  # Nothing would show that the trash has to make way.
         return _MAX_BYTES if disk is None else min(_MAX_BYTES, int(_DISK_SHARE * (disk.used + disk.free)))
 
     def as_free(self, disk: DiskUse | None) -> DiskUse | None:

@@ -6,6 +6,7 @@ for the steps of a delivery.
 
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from ringgossip.protocol.catalog.delivered import Entry
@@ -73,6 +74,9 @@ class DeliveryFolder:
         The paths must be those of one save, or be pairwise `is_independent`. An order that fails
         has its error returned, and does not affect the others.
         """
+        with contextlib.suppress(OSError):  # The deliveries report an unusable folder.
+            if any(order.link for order in orders) and not self._staging.follows_links():
+                orders = [replace(order, link=False) for order in orders]
         batch = Batch(
             folder=self.folder,
             data=self._data,

@@ -6,14 +6,17 @@ batch, so temporary files cannot pile up. Their names start with `.ringgossip`, 
 """
 
 import contextlib
+import errno
 import os
 import re
 import stat
 from pathlib import Path
 from typing import NamedTuple
 
+from ringgossip._base.log import log
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.storage.files.folders import remove_all
+from ringgossip.storage.files.openers import is_on_local_disk
 
 
 class Lane(NamedTuple):
@@ -50,6 +53,7 @@ class Staging:
         self._outside = ledger.with_suffix(".tmp")
         self._probed: tuple[int, int, int] | None = None  # the folder's device, inode and mode at that time
         self._first = self._inside
+        self._follows_links: bool | None = None
 
     def lane(self, number: int) -> Lane:
         """Return the staging paths of a batch's delivery with this number."""
@@ -68,6 +72,30 @@ class Staging:
                 self._outside if not self._hands_down(found) and self._can_rename() else self._inside
             )
             self._probed = found.st_dev, found.st_ino, found.st_mode
+
+    def follows_links(self) -> bool:
+        """Return whether a symlink in the folder can lead to the data folder. On sshfs it cannot."""
+        if self._follows_links is None:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            self._follows_links = is_on_local_disk(self._folder) or self._can_follow()
+            if not self._follows_links:
+                log.warning(
+                    "symlinks in %s cannot be followed, so it gets a copy of each version", self._folder
+                )
+        return self._follows_links
+
+    def _can_follow(self) -> bool:
+        probe = self._inside.with_suffix(".link")
+        probe.unlink(missing_ok=True)
+        try:
+            probe.symlink_to(self._outside.parent.absolute())
+        except OSError as error:
+            if error.errno in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):  # It has no symlinks at all.
+                return False
+            raise
+        is_followed = os.path.exists(probe)  # noqa: PTH110  never raises
+        probe.unlink()
+        return is_followed
 
     def _hands_down(self, found: os.stat_result) -> bool:
         """Return whether files inherit a group or an ACL, which they do only if they are created inside."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final, Generic, Protocol, TypeVar
 
-from ringgossip._base import disks
+from ringgossip._base import disks, macos
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.durable import sync_data as sync_data
@@ -24,7 +24,9 @@ from ringgossip._base.durable import sync_file
 from ringgossip._base.signature import SIGNATURE_BYTES as SIGNATURE_BYTES
 from ringgossip._base.signature import Signature as Signature
 from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.storage.files.openers import is_on_local_disk
 
+_POOL_BYTES: Final = 100 * 10**12  # Users' listings of RunPod's volumes show 479 TB to 2.3 PB.
 _FICLONE: Final = 0x40049409
 # Errors from `copy_file_range` across file systems, or where it is not supported.
 _COPY_UNSUPPORTED: Final = (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
@@ -164,6 +166,7 @@ def _read_into(fd: int, view: memoryview, offset: int) -> int:
 
 def write_at(fd: AnyFile, view: memoryview, offset: int) -> None:
     """Write all of `view` at `offset`."""
+    disks.note_change(len(view))
     if not isinstance(fd, int):
         fd.write_at(view, offset)
         return
@@ -262,6 +265,7 @@ def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile
             break
         if not count:
             return
+        disks.note_change(count)
         source_offset, target_offset, length = source_offset + count, target_offset + count, length - count
     buffer = memoryview(bytearray(min(length, 1 << 20)))
     while length:
@@ -275,13 +279,18 @@ def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile
 
 def clone(source: int, target: int) -> bool:
     """Reflink `source` into the empty file `target`; return False if the file system cannot."""
+    failure = macos.clone(source, target) if sys.platform == "darwin" else _clone_on_linux(source, target)
+    if failure in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
+        raise OSError(failure, os.strerror(failure))
+    return not failure
+
+
+def _clone_on_linux(source: int, target: int) -> int:
     try:
         fcntl.ioctl(target, _FICLONE, source)
     except OSError as problem:
-        if problem.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
-            raise
-        return False
-    return True
+        return problem.errno or errno.ENOTSUP
+    return 0
 
 
 def set_room_aside(fd: int, length: int) -> None:
@@ -292,14 +301,14 @@ def set_room_aside(fd: int, length: int) -> None:
     """
     if _fallocate is None:
         os.ftruncate(fd, length)
-        return
     # Avoid `os.posix_fallocate`: without file system support it writes to every block.
-    if length and _fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(length)):
+    elif length and _fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(length)):
         problem = ctypes.get_errno()
         if problem in (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EFBIG):
             os.ftruncate(fd, 0)  # ext4 keeps a partial allocation, which is all the free space.
             raise OSError(problem, os.strerror(problem))
         os.ftruncate(fd, length)
+    disks.note_change(length)
 
 
 def set_mtime(file: int | str | Path, modified_ns: int) -> None:
@@ -356,7 +365,8 @@ def disk_use(folder: Path) -> DiskUse | None:
         usage = disks.usage(folder)
     except OSError:
         return None
-    return DiskUse(usage.used, usage.free)
+    is_plausible = 0 < usage.total < _POOL_BYTES or is_on_local_disk(folder)
+    return DiskUse(usage.used, usage.free, is_plausible=is_plausible)
 
 
 def remove(path: Path) -> None:

@@ -28,7 +28,8 @@ _fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux
 _OVERLAY: Final = 0x794C7630
 _LOCAL: Final = (_OVERLAY, 0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
 _ZFS: Final = 0x2FC12FC1
-_NFS_AND_FUSE: Final = (0x6969, 0x65735546)
+_NFS: Final = 0x6969
+_NFS_AND_FUSE: Final = (_NFS, 0x65735546)
 _SQLITE: Final = b"SQLite format 3\0"
 _PROC = Path("/proc")
 _POLL_SECONDS: Final = 0.01
@@ -84,6 +85,17 @@ def has_leases(fd: int) -> bool:
 def is_local(fd: int) -> bool:
     """Return whether this file is known to be on a local file system of Linux."""
     return _file_system(fd) in _LOCAL
+
+
+def is_on_local_disk(folder: Path) -> bool:
+    """Return whether a folder is known to be on a disk of this machine."""
+    with contextlib.suppress(OSError), open_fd(folder, os.O_RDONLY | os.O_CLOEXEC) as fd:
+        return is_local(fd) or is_zfs(fd)
+    return False
+
+
+def is_nfs(fd: int) -> bool:
+    return _file_system(fd) == _NFS
 
 
 def is_zfs(fd: int) -> bool:

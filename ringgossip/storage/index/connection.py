@@ -9,8 +9,10 @@ The locking mode is exclusive, which needs no shared memory, so the index also w
 """
 
 import contextlib
+import errno
 import os
 import sqlite3
+import tempfile
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -240,12 +242,24 @@ def is_index(path: Path) -> bool:
     return header[:15] == b"SQLite format 3" and header[68:] == _APPLICATION.to_bytes(4, "big")
 
 
+def _is_over_quota(folder: Path) -> bool:
+    """SQLite reports EDQUOT as any other I/O error, so try a write of our own."""
+    try:
+        with tempfile.NamedTemporaryFile(dir=folder) as probe:
+            probe.write(bytes(1 << 16))
+    except OSError as error:
+        return error.errno == errno.EDQUOT
+    return False
+
+
 def explain(problem: Exception, path: Path | None = None) -> Exception:
     """Convert an SQLite error to a `StoreError` with a clear message; return other errors unchanged."""
     if not isinstance(problem, sqlite3.Error):
         return problem
     name = getattr(problem, "sqlite_errorname", "") or ""
     what = f"the index {path}" if path is not None else "the index"
+    if name.startswith("SQLITE_IOERR") and path is not None and _is_over_quota(path.parent):
+        return NoRoom(f"{what} cannot be written: the quota is used up; free some space or raise it")
     if name.startswith("SQLITE_FULL"):
         return NoRoom(f"{what} cannot be written: the disk is full; free some space")
     if name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):

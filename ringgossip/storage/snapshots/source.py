@@ -10,7 +10,7 @@ WAL in place instead (`state.py`). Writers are therefore normally not blocked:
 | database | how the main file is kept stable |
 |---|---|
 | WAL mode, in use | a read lock in the `-shm`: checkpoints wait; commits and closing do not |
-| WAL mode, closed; rollback mode | no lock: `stat` before and after, and retry if it was written |
+| WAL mode, closed; rollback mode | no lock: `stat`, or with coarse times a hash, before and after |
 | rollback mode, in a long transaction | it need not be: our copy is rolled back (`journal.py`) |
 
 A write does not void the copy of a database whose changed pages are tracked: the next attempt reads only
@@ -48,6 +48,7 @@ from ringgossip.folders.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom, Signature, copy_range, read_at, store_error
 from ringgossip.storage.snapshots import wal
 from ringgossip.storage.snapshots.changes import Gathering
+from ringgossip.storage.snapshots.coarse_times import MAX_COMPARED_BYTES, content_hash, seconds_in_doubt
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.snapshots.journal import open_transaction
 from ringgossip.storage.snapshots.locks import (
@@ -167,6 +168,8 @@ def fingerprint(source: Path) -> bytes:
         found = _stat(source)  # The result is stored, so it takes these fields as the kernel gives them.
         parts: list[object] = [found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino]
         parts += [header[24:28], header[92:96]]
+        if seconds_in_doubt(Signature.of(found)):  # A checkpoint may change neither the size nor the header.
+            parts.append(os.urandom(16))
     except (OSError, Again) as problem:
         raise ArtifactRefused(f"{source} cannot be read: {getattr(problem, 'strerror', problem)}") from None
     # Ignore the journals' ctime: SQLite running as root changes it even when it only reads.
@@ -236,10 +239,11 @@ class _OpenDatabase:
         elif Signature.of(_stat(self.path)) != self.signature:  # by path, to detect a replaced file
             raise Again("is written continuously by other programs")
 
-    def require_unchanged(self) -> None:
+    def require_unchanged(self, content: bytes) -> None:
         # Reopen: a network file system revalidates its cached attributes only on open.
         with _opened(self.path) as file:
-            if Signature.of(_stat(file.fileno())) != self.signature:
+            has_same_times = Signature.of(_stat(file.fileno())) == self.signature
+            if not has_same_times or (content and content_hash(file.fileno()) != content):
                 raise Again("is written continuously by other programs")
 
 
@@ -331,7 +335,7 @@ class _Copying:
                 index = self._index(held, locking.lock_out) if wal_mode else None
                 self._prepare(attempt.method)
                 database = self._open(held, index, wal_mode, locking)
-                self._begin(database, attempt.tracking)
+                content = self._begin(database, attempt.tracking)
                 needs_recovery = False
                 method = attempt.method if database.blocks_writers else attempt.unlocked_method
                 match method:
@@ -344,7 +348,7 @@ class _Copying:
                         needs_recovery = _copy_journal(original, journal)
                         _copy_main(database.fd, self._destination, database.check)
                 locked_for = time.monotonic() - database.opened_at if database.is_locked else 0.0
-                database.require_unchanged()
+                database.require_unchanged(content)
             if needs_recovery:
                 recover(self._source, self._destination, journal if wal_mode else None)
         finally:
@@ -411,13 +415,16 @@ class _Copying:
             max_stall=self._max_stall,
         )
 
-    def _begin(self, database: _OpenDatabase, tracking: Tracking) -> None:
-        """Make sure that each write from now on is noticed, by the file's times and by the tracker."""
+    def _begin(self, database: _OpenDatabase, tracking: Tracking) -> bytes:
+        """Make sure that each write from now on shows: in the tracker, and in times or the returned hash."""
+        content = b""
         if not database.blocks_writers:
-            tick = _timestamp_tick(database.signature)
+            tick = seconds_in_doubt(database.signature)
             age = time.time() - database.signature.ctime / 1e9
+            if tick and self._size <= MAX_COMPARED_BYTES:
+                content = content_hash(database.fd)  # A worker that commits each second never leaves a gap.
             # Only a tracked file is known to be on a local disk, with times from our clock.
-            if tick or tracking is Tracking.NONE or age < STILL_SECONDS:
+            elif tick or tracking is Tracking.NONE or age < STILL_SECONDS:
                 self._sleep(tick + STILL_SECONDS)
             if not database.wal_mode and _may_be_half_written(database.path, database.fd):
                 raise Again("is locked by another program")
@@ -425,6 +432,7 @@ class _Copying:
             database.check(0, 1)
         if self._tracker is not None:
             self._tracker.begin(database.index)
+        return content
 
     def _gather(self, held: ExitStack, database: _OpenDatabase, tracker: WalTracker | None) -> None:
         """Make one pass. A write aborts it only if `tracker` cannot name the changed pages."""
@@ -541,16 +549,6 @@ def _retried_if_disturbed(
         require_undisturbed()
         raise
     require_undisturbed()
-
-
-def _timestamp_tick(signature: Signature) -> float:
-    """Return for how many seconds a write may leave these file times unchanged, beyond `STILL_SECONDS`.
-
-    Some network file systems store whole seconds, and FAT only even ones.
-    """
-    if signature.mtime % 10**9 or signature.ctime % 10**9:
-        return 0.0
-    return 1.0 if signature.mtime // 10**9 % 2 else 2.0
 
 
 def is_in_wal_mode(source: Path) -> bool:

@@ -4,7 +4,7 @@ import shlex
 
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
-from ringgossip.content.saves import SavedFile, members_of, pack_save
+from ringgossip.content.saves import SavedFile, members_of, pack_save, writing_order
 from ringgossip.content.shards import save_of, shard_names, shards_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_listed_sidecars, is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
@@ -95,7 +95,7 @@ def _roll_back_to(
     for record in (target, *others):
         yield from _fetch_if_only_in_bucket(m, record, deadline)
     # Readers place the files of a save in the order of their times, so `latest` has to be signed last again.
-    files = sorted((target, *others), key=lambda record: record.life.modified_ns)
+    files = sorted((target, *others), key=writing_order)
     partners = pack_save([SavedFile.of(record) for record in files])
     warnings: tuple[str, ...] = ()
     answers = {}

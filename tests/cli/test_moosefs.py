@@ -1,0 +1,101 @@
+"""The README's two commands, with all folders of both machines on a real MooseFS.
+
+The test runs this file as a program, in the namespaces that have the volume.
+"""
+
+import json
+import os
+import re
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import moosefs
+import pytest
+from waiting import until
+
+TOP = Path(__file__).parents[2]
+DATABASES = 16
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.skipif(not moosefs.is_available(), reason="needs root, /dev/fuse and MooseFS")
+def test_readme_commands_on_moosefs():
+    variables = os.environ | {"PYTHONPATH": f"{TOP}{os.pathsep}{TOP / 'tests/helpers'}"}
+    subprocess.run([sys.executable, moosefs.__file__, sys.executable, __file__], env=variables, check=True)
+
+
+class Machine:
+    def __init__(self, verb, port):
+        self.home = Path(os.environ["VOLUME"], verb)
+        self.home.mkdir()
+        self._words = re.search(rf"^ringgossip ({verb} .*)", (TOP / "README.md").read_text(), re.M)[1].split()
+        self._variables = os.environ | {
+            "RINGGOSSIP_DATA": str(self.home / "data"),
+            "RINGGOSSIP_LISTEN": f"127.0.0.1:{port}",
+            "RINGGOSSIP_DISK": "{size_bytes: 100 GB}",
+        }
+
+    def _spawn(self, *words, **more):
+        command = [sys.executable, "-m", "ringgossip", *words]
+        return subprocess.Popen(command, cwd=self.home, env=self._variables, text=True, **more)
+
+    def start(self):
+        """The peer ends with the namespaces."""
+        self._spawn(*self._words)
+        until(lambda: self._spawn("members").wait() == 0)
+
+    def run(self, *words):
+        process = self._spawn(*words, stdout=subprocess.PIPE)
+        output, _ = process.communicate()
+        assert process.returncode == 0, output
+        return output
+
+
+def play(path):
+    with closing(sqlite3.connect(path, timeout=60)) as database:
+        database.executescript(
+            "PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS games(game_id INTEGER PRIMARY KEY);"
+            "INSERT INTO games VALUES (NULL)"
+        )
+
+
+def games_in(folder):
+    total = 0
+    for path in folder.glob("*/*.db"):
+        with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as database:
+            total += database.execute("SELECT count(*) FROM games").fetchone()[0]
+    return total
+
+
+def main():
+    trainer, player = Machine("start", 7946), Machine("join", 7947)
+    trainer.start()
+    trainer.run("token", "-o", player.home / "join.token")
+    player.start()
+    saved, loaded = trainer.home / "checkpoints", player.home / "checkpoints"
+
+    for step in 1, 2, 3:
+        (saved / f"step-{step}.pth").write_bytes(weights := os.urandom(5_000_000))
+        (saved / f"step-{step - 1}.pth").unlink(missing_ok=True)
+        for number in 3 * list(
+            range(DATABASES)
+        ):  # Most of these commits leave the size and times as they were.
+            play(player.home / f"games/{number}.db")
+        player.run("wait", "models", f"step-{step}.pth", "--delivered", "--timeout", "120")
+        assert (loaded / f"step-{step}.pth").read_bytes() == weights
+        until(lambda step=step: games_in(trainer.home / "games") == 3 * step * DATABASES, "all games")
+    until(lambda: [path.name for path in loaded.glob("step-*")] == ["step-3.pth"], "the deletions")
+    assert all(json.loads(machine.run("status", "--json"))["healthy"] for machine in (trainer, player))
+
+    play(player.home / "games/0.db")
+    (player.home / "games/0.db").rename(player.home / "0.db")
+    player.run("drain")
+    until(lambda: games_in(trainer.home / "games") == 9 * DATABASES + 1, "the moved file's last game")
+
+
+if __name__ == "__main__":
+    main()
