@@ -62,11 +62,12 @@ class Signature(NamedTuple):
         return self._replace(ctime=0)
 
     def with_wal(self, wal: "Signature") -> "Signature":
-        """Return one signature for a database and its WAL, in which any change to the WAL alters the inode.
+        """Return one signature for a database and its WAL, in which any write to the WAL alters the inode.
 
         Size and times stay those of the database. The result is for comparisons in memory: do not store it.
+        The WAL's ctime is left out, because SQLite changes it when root only reads.
         """
-        return self._replace(inode=hash((self.inode, wal)))
+        return self._replace(inode=hash((self.inode, wal.without_ctime())))
 
 
 def _signed(number: int) -> int:

@@ -401,7 +401,7 @@ def text_of(result: dict[str, Any], bucket_problem: str | None = None) -> str:
     paths = [printable(path) for path in result.get("unpublished", ())]
     if not paths:
         return _copies_text(result, bucket_problem)
-    advice = "If `ringgossip status` gives no reason, wait for the writer or raise --deadline"
+    advice = "If `ringgossip status` gives no reason, wait for the writer or its commit, or raise --deadline"
     lines = [f"Not published. {advice}:", *paths[:50]]
     return "\n  ".join(lines) + f"\nOf what is published: {_copies_text(result, bucket_problem)}"
 

@@ -88,7 +88,7 @@ def _text(status: Mapping[str, Any], everything: bool = False) -> str:
         if other.message != status["verdict"]
     ]
     summary = [
-        f"{label:<11}{', '.join(filter(None, words))}" for label, words in _summary(status) if any(words)
+        f"{label:<10} {', '.join(filter(None, words))}" for label, words in _summary(status) if any(words)
     ]
     parts = ["\n".join([status["verdict"], *warnings]), "\n".join(summary)]
     for head, rows in _tables(status):

@@ -173,7 +173,8 @@ class Commits:
             files = {
                 name: file for name, file in last.files.items() if name not in commit.deleted
             } | commit.files
-            if last.scope == commit.scope and not last.is_being_signed and len(files) <= MAX_SAVE_FILES:
+            if not last.is_being_signed and len(files) <= MAX_SAVE_FILES:
+                last.scope = min(last.scope, commit.scope, key=len)
                 last.files, last.made_at = files, commit.made_at
                 last.deleted = last.deleted.difference(files) | commit.deleted
                 return last
@@ -192,11 +193,10 @@ class Commits:
         due = []
         for commit in self.waiting:
             first, *later = self.waiting_in(commit.scope)
-            if (
-                commit is first
-                and not commit.is_being_signed
-                and (later or not self.is_in_transit(commit.scope, now))
-            ):
+            if commit is not first or commit.is_being_signed:
+                continue
+            is_full = any(other.scope == commit.scope for other in later)  # Commits must not pile up.
+            if is_full or not self.is_in_transit(commit.scope, now):
                 commit.is_being_signed = True
                 due.append(commit)
         return due
@@ -266,9 +266,16 @@ class Commits:
             self._only_here -= sent.unsent.keys() - names.keys()
             sent.unsent = names
 
-    def has_arrived(self, scope: str) -> bool:
-        """Return whether other machines have all that was committed in a scope."""
-        return not self.waiting_in(scope) and not any(sent.unsent for sent in self._sent_in(scope))
+    def has_arrived(self, scope: str, but: Collection[str] = ()) -> bool:
+        """Return whether other machines have all that was committed in a scope, but for these names."""
+        return not self.waiting_in(scope) and not any(
+            sent.unsent.keys() - but for sent in self._sent_in(scope)
+        )
+
+    def destroyed_by(self, commit: Commit) -> set[str]:
+        """Return the changed names whose last commit had no room for a copy. Those bytes cannot leave now."""
+        changed = commit.deleted.union(commit.files)
+        return {name for name in changed if name not in self.committed or not self.committed[name].copy}
 
     @property
     def is_idle(self) -> bool:

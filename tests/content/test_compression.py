@@ -52,7 +52,7 @@ def test_chunk_round_trips_with_any_delta_base(
             assert decompress(memoryview(frame), length, known) == chunk
 
 
-@pytest.mark.parametrize("length", [64 * KIB, 1024 * KIB])
+@pytest.mark.parametrize("length", [64 * KIB, 1024 * KIB, 4096 * KIB])
 def test_delta_is_little_larger_than_the_changed_bytes(length: int) -> None:
     before = random.Random(3).randbytes(length)
     new = changed(before, 100)

@@ -227,6 +227,25 @@ async def test_without_room_it_waits_for_one_copy_or_fails(start, a, b):
             await commit(a, "w")
 
 
+@on(a=TRAINER | SLOW, b=PLAYER)
+async def test_commit_that_had_no_room_and_was_overwritten_holds_up_no_later_one(start, a, b):
+    await trio.sleep(2)
+    a.peer._engine.store.room = lambda: 0
+    with patch("ringgossip.node.commits.copies.clone", return_value=False):
+        with pytest.raises(TimedOut, match="the commit is lost"):
+            await commit(a, "w", size=8_000_000, timeout=2)
+        await commit(a, "w")
+    assert shown(b) == shown(a)
+
+
+@on(a=TRAINER | SLOW, b=PLAYER)
+async def test_commits_of_a_subfolder_do_not_starve_those_of_its_parent(start, a, b):
+    for _ in range(15):
+        await commit(a, "job/w", below="job", size=800_000, rest=0)
+        await commit(a, "latest", rest=2)
+    assert "latest" in shown(b)
+
+
 @pair
 async def test_symlink_stays_one_and_a_path_may_change_its_type(start, a, b):
     (a.work / "models/latest").symlink_to(a.work / "models/s1")
@@ -245,6 +264,8 @@ async def test_open_log_and_open_database_go_along(start, a, b):
         log.flush()
         database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t(x); INSERT INTO t VALUES (7)")
         await commit(a, "w")
+        (top / "sweep.db-wal").chmod(0o644)  # SQLite does the like when root reads.
+        assert (await commit(a)).unchanged
         assert shown(b)["log.gz"] == (top / "log.gz").read_bytes()
     with closing(sqlite3.connect(b.work / "models/sweep.db")) as copy:
         assert copy.execute("SELECT x FROM t").fetchall() == [(7,)]

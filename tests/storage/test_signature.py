@@ -14,7 +14,7 @@ def test_each_comparison_uses_its_own_fields(field: str) -> None:
     assert (changed.without_ctime() == FILE.without_ctime()) == (field == "ctime")
     assert changed.has_grown_from(FILE) == (field == "size")
     assert changed._replace(size=50).has_grown_from(FILE) == (field != "inode")
-    assert not FILE.with_wal(changed).same_file(FILE.with_wal(FILE))
+    assert FILE.with_wal(changed).same_file(FILE.with_wal(FILE)) == (field == "ctime")
     assert changed.with_wal(FILE) != FILE.with_wal(FILE)
 
 

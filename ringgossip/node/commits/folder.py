@@ -3,7 +3,7 @@
 A scan sends and ends nothing. It serves `status`, `drain`, `wait` and `expire`.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -143,7 +143,7 @@ class CommittedFolder:
             commit.files = await self._readers.call(partial(self.sender.copies.make, commit.files, prefix))
             lacks_room = not all(file.copy for file in commit.files.values())
             if lacks_room:  # The last commit must not give way to one that may fail.
-                await self._await_copy(scope, deadline, "nothing is committed")
+                await self._await_copy(scope, deadline, "nothing is committed", commits.destroyed_by(commit))
             changes = Commit(scope, dict(commit.files), set(commit.deleted))
             names = [*commit.files, *(name for last in commits.waiting_in(scope) for name in last.files)]
             names += commits.earlier(commit)
@@ -191,11 +191,13 @@ class CommittedFolder:
             fate = "is stored, but cannot leave yet" if commit in self._commits.waiting else "has failed"
             raise OperationFailed(f"the commit of {self.share.folder / commit.scope} {fate}: {why}")
 
-    async def _await_copy(self, scope: str, deadline: float, consequence: str) -> None:
+    async def _await_copy(
+        self, scope: str, deadline: float, consequence: str, but: Collection[str] = ()
+    ) -> None:
         """Wait until all commits of a scope are on other machines, in place of a private copy."""
         with trio.move_on_at(deadline):
             while self._query.has_receiver(self.share.kind):
-                if self._commits.has_arrived(scope):
+                if self._commits.has_arrived(scope, but):
                     return
                 await trio.sleep(POLL)
         raise TimedOut(
