@@ -23,6 +23,11 @@ def is_available() -> bool:
     return os.geteuid() == 0 and Path("/dev/fuse").exists() and all(map(shutil.which, PROGRAMS))
 
 
+def is_inside() -> bool:
+    """Return whether this process is such a command, and may therefore change its network."""
+    return os.getppid() == 1 and _INSIDE in Path("/proc/1/cmdline").read_text().split("\0")
+
+
 def _mount(top: Path) -> Path:
     def run(*words: object) -> None:
         subprocess.run(list(map(str, words)), check=True, capture_output=True, timeout=60)
