@@ -303,3 +303,15 @@ def test_long_last_line_is_checked_without_building_its_objects() -> None:
 
 def test_endlessly_nested_last_line_waits_for_its_newline() -> None:
     assert not is_whole_value(b"[" * 10**6 + b"]")
+
+
+def test_lines_that_end_with_cr_are_refused_with_that_cause(author: Author) -> None:
+    author.append(b'{"a": 1}\r{"a": 2}\r')
+    with pytest.raises(ArtifactRefused, match="end with CR"):
+        author.publish()
+
+
+def test_long_first_game_may_begin_with_a_space(author: Author) -> None:
+    author.path = author.path.with_suffix(".txt")
+    author.append(b'{ "moves": "%s" }\n' % (b"a" * 5_000_000))
+    assert author.publish().is_jsonl

@@ -80,7 +80,7 @@ def _has_game(fd: int) -> bool:
     """A bracket alone shows nothing: many logs begin with a time in brackets."""
     start = find_start(fd)
     first = os.pread(fd, _START_BYTES, start).removeprefix(codecs.BOM_UTF8).lstrip()
-    if first.startswith((b'{"', b"[{", b"[[")):
+    if first.translate(None, b" \t").startswith((b'{"', b"[{", b"[[")):
         return True  # The first game may have any length.
     text = os.pread(fd, _MAX_PREAMBLE, start).removeprefix(codecs.BOM_UTF8).lstrip()
     return is_whole_value(text.partition(b"\n")[0])

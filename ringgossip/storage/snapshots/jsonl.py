@@ -249,7 +249,8 @@ class JsonlSource(GrowingSource):
         if size - end <= _MAX_PARSED and is_whole_value(self._read(end, size - end)):
             end = size
         if not first[:end].strip():
-            raise ArtifactRefused(f"{self._path} has no complete line yet")
+            cause = ": its lines end with CR, and JSON Lines needs LF" if b"\r" in first.strip() else ""
+            raise ArtifactRefused(f"{self._path} has no complete line yet{cause}")
         return end
 
     def _begin_count(self, tail: bytes) -> None:
