@@ -66,7 +66,7 @@ class History:
         self.handled: set[str] = set()  # the names that a user has withdrawn, pinned or offloaded
         self.results: set[Path] = set()  # the files that readers have added, and not deleted
         self.missed_at_a_start: set[str] = set()  # listed names that their author's folder lacked then
-        self.cleared: set[str] = set()  # the names that a user has deleted together with all others
+        self.cleared: set[str] = set()  # the names that were last deleted together with all others
         self.deleted_at: dict[str, float] = {}  # by name
         self.killed_at: list[float] = []  # the saves that did not finish
         self.stopped_at: dict[str, float] = {}  # by node; infinite while its peer runs

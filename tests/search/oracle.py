@@ -233,8 +233,7 @@ class Oracle:
         for author in self.living if machine.delivers("models") else ():
             folder = author.work / "models"
             saves = set() if folder / SHARDED in author.programs.unfinished else _saves_in(folder / SHARDED)
-            # A cut file holds back all that is usually saved with it, also by another program.
-            held = {Path(file["path"]) for file in author.peer.status()["shared"]["files"]}
+            held = self._held_by_cut_files(author)
             if saves and saves != _saves_in(inbox / SHARDED) and folder / SHARDED / INDEX not in held:
                 yield Finding("not delivered", machine.name, f"the shards of {SHARDED}")
             if _states_in(folder) - _states_in(inbox) and folder / STATE[0] not in held:
@@ -247,6 +246,14 @@ class Oracle:
                 and folder / TAG not in held
             ):
                 yield Finding("not delivered", machine.name, TAG)
+
+    def _held_by_cut_files(self, author: Machine) -> set[Path]:
+        """A cut file holds back all that is usually saved with it. `status` must name one that is there."""
+        folder = author.work / "models"
+        stumps = {path for path in files_in(folder) if content(path) in self._history.stumps}
+        cut = [path.name for path in stumps.union(author.programs.unfinished) if path.exists()]
+        listed = author.peer.status()["shared"]["files"]
+        return {Path(file["path"]) for file in listed if any(name in json.dumps(file) for name in cut)}
 
     def _surplus(self, machine: Machine) -> Iterator[Finding]:
         """Check that no checkpoint is delivered under two names, and that deleted ones do not pile up."""

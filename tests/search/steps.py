@@ -139,6 +139,7 @@ class Steps:
         if machine.inbox == machine.work:
             machine.taken |= labels_in(path)
         self._history.results.discard(path / RESULT)
+        self._history.cleared.discard(path.name)
         self._history.deleted_at[path.name] = trio.current_time()
         with self._destroying(path):
             remove(path)
@@ -250,8 +251,8 @@ class Steps:
         """Delete every checkpoint. Those that other nodes have must stay there."""
         for path in machine.programs.checkpoints():
             self._history.vouch("clear", machine.name, labels_in(path) & labels_in(*self._others(machine)))
-            self._history.cleared.add(path.name)
             self._delete(machine, path)
+            self._history.cleared.add(path.name)
             await trio.sleep(0.3)
 
     @_program
