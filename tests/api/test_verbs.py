@@ -51,7 +51,7 @@ def test_every_entry_point_and_the_implementation_have_the_declared_signature(na
         assert parameters(method) == declared and method.__doc__
         assert inspect.iscoroutinefunction(method) == (waits and kind is Peer)
     # The implementation may have further parameters for callers inside the peer.
-    implementation = getattr(Implementation(*[MagicMock()] * 5), name)
+    implementation = getattr(Implementation(*[MagicMock()] * 6), name)
     assert parameters(implementation)[: len(declared)] == declared
     assert inspect.iscoroutinefunction(implementation) == waits
 
@@ -193,6 +193,10 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
 
     if name == "expire":  # `tests/node/test_mirror.py` has the successful case.
         with pytest.raises(UsageError, match="not mirrored"):
+            run()
+        return
+    if name == "commit":  # `tests/node/test_commits.py` has the successful case.
+        with pytest.raises(UsageError, match="not in a mirror with commits"):
             run()
         return
     if name == "wait_for_all":  # `tests/search/test_delivering.py` has the successful case.

@@ -379,9 +379,11 @@ def test_tracker_leaves_no_descriptor_open(live):
 
 
 @pytest.mark.parametrize(("mtime", "tick"), [(7 * 10**9, 1), (8 * 10**9, 2), (8 * 10**9 + 1, 0)])
-def test_copy_waits_out_coarse_file_times(live, monkeypatch, mtime, tick):
+def test_copy_of_a_large_database_waits_out_coarse_file_times(live, monkeypatch, mtime, tick):
     live.snapshot()
     slept = []
+    monkeypatch.setattr(source, "MAX_COMPARED_BYTES", 0)
+    monkeypatch.setattr(source.time, "monotonic", lambda: 1000.0)
     monkeypatch.setattr(source.time, "sleep", slept.append)
     monkeypatch.setattr(source.time, "time", lambda: mtime / 1e9 + tick / 2)
     monkeypatch.setattr(Signature, "of", lambda found: Signature(found.st_size, mtime, mtime, found.st_ino))

@@ -78,7 +78,7 @@ class SharedFolder:
     def _selects(self, share: ShareFolder, name: str) -> bool:
         """Return whether this entry is the first that matches. Stories have no `exclude:`."""
         shares = (other for other in self._shares if other.kind == share.kind)
-        return share is next((one for one in shares if fits(name, one.match)), None)
+        return share.match == next((one.match for one in shares if fits(name, one.match)), None)
 
     def _found(self, share: ShareFolder) -> dict[str, Signature]:
         files = ((name, file) for (kind, name), file in self._files.all.items() if kind == share.kind)
