@@ -24,7 +24,6 @@ PARTS = {
         "starting": "connect two machines, add settings and a second trainer, and plan your disks",
         "rsync": "replace a loop of rsync, and see what happens in everyday situations",
         "mirrors": "the seven rules by which checkpoints arrive and are deleted",
-        "commits": "add one line to your program, so that readers get exactly what it has saved",
         "several-machines": "run one job on several machines, and resume it after one is lost",
         "sharing": "choose what is sent and where it arrives, and run a command for each file",
         "databases": "share live databases and logs, and collect all games in one database",
@@ -32,7 +31,6 @@ PARTS = {
         "retention": "roll back a bad model, expire old data, and free disk space",
         "operation": "check and monitor a cluster, and run a peer as a service or in a container",
         "renting": "add rented machines or Slurm jobs, and survive the loss of a spot instance",
-        "volumes": "work on a rented network volume, and state its size",
         "members": "enroll a machine, remove one, or lock out a stolen one",
         "recovery": "back up the keys, replace the first machine, or start over",
         "bucket": "keep a copy in S3 or on a NAS, and give all machines back",
@@ -42,7 +40,7 @@ PARTS = {
     "Guarantees": {
         "guarantees": "what is kept, what is deleted and when, and what ringgossip cannot know",
     },
-    "Reference and design": {
+    "Reference": {
         "concepts": "the twelve terms, and which version of a file you get",
         "commands": "every command, its exit codes and what --json prints",
         "configuration": "every key of node.yaml, such as bandwidth limits; variables; reloading",
@@ -51,12 +49,16 @@ PARTS = {
         "recipes": "complete programs for PyTorch, Lightning, Hugging Face, Ray and self-play",
         "kinds": "what is checked in each kind; names, metadata and custom kinds",
         "rules": "shared and delivered folders: checkpoint folders, sidecars and pointers",
+        "commits": "add one line to your program, so that readers get exactly what it has saved",
         "sqlite": "live and collected databases: locks, tight disks and deleted games",
         "lifetimes": "expiry, earlier versions, offload, keep, stop and drain",
         "placement": "which node gets what: roles, copies, and traffic between regions",
         "security": "rights, quotas and the threat model",
         "storage": "the data folder and the bucket",
+        "volumes": "work on a rented network volume, and state its size",
         "facade": "the sync daemon of RingRift: its hosts file, API and variables",
+    },
+    "Background": {
         "simulation": "test a cluster against faults, write stories, and compare settings",
         "design": "protocol, wire and data formats, limits of scale",
         "measurements": "measured speed and cost, with command and hardware",
