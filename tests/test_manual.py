@@ -47,7 +47,7 @@ def test_every_link_leads_to_a_page_and_its_heading() -> None:
         folder = REPOSITORY if name == "README.md" else MANUAL
         for path, anchor in re.findall(r"\]\(([^):#]+)#?([^):]*)\)", text):
             assert (folder / path).is_file(), (name, path)
-            assert not anchor or anchor in anchors(TEXTS[Path(path).name]), (name, path, anchor)
+            assert not anchor or anchor in anchors((folder / path).read_text()), (name, path, anchor)
 
 
 def test_the_readme_and_help_list_every_page_in_the_same_parts_and_words() -> None:
