@@ -27,7 +27,8 @@ class Host:
         self.home, self.log, self.python = home, log, python
         self.models, self.games, self.arrays = home / "models", home / "data/games", home / "data/training"
         self.verb = ["peer"]
-        self.disk = {"min_free_bytes": "10 GB"}  # All hosts share one disk, of which they may take over 70 %.
+        self.settings: dict[str, Any] = {}  # of node.yaml
+        self.disk = {"min_free_bytes": "5 GB"}  # All hosts share one disk, of which they may take over 70 %.
         self._enter: list[str] = []
         for folder in self.models, self.games, self.arrays, home / "data/selfplay":
             folder.mkdir(parents=True)
@@ -52,7 +53,6 @@ class Host:
         variables = os.environ | {
             "RINGGOSSIP_DATA": str(self.home / "ringgossip-data"),
             "RINGGOSSIP_LISTEN": f"{self.address}:7946",
-            "RINGGOSSIP_DISK": json.dumps(self.disk),
         }
         variables.pop("PYTHONPATH", None)  # Each Python runs the release that is installed in it.
         command = [*self._enter, self.python, "-m", "ringgossip", *map(str, words)]
@@ -67,6 +67,7 @@ class Host:
         return output
 
     def start(self) -> None:
+        (self.home / "node.yaml").write_text(json.dumps(self.settings | {"disk": self.disk}))
         with self.log.open("a") as log:
             self._peer = self._spawn(*self.verb, "--verbose", "--log", "json", stdout=log, stderr=log)
         wait_until(lambda: bool(self.type("members", check=False)), 120, f"{self.name}: see {self.log}", 0.5)

@@ -13,7 +13,7 @@ events   A rolling upgrade, a reboot of that trainer, a mistaken `rm`, and two p
 
 It fails unless both trainers get every game, every model loads everywhere, and the deleted one comes back. It
 lists each lag over 10 s, and each new copy of a database after the upgrade began.
-Needs root, MooseFS, torch and 50 GB of disk.
+Needs root, MooseFS, torch and 65 GB of disk.
 
     python benchmarks/rehearsal.py --released OLD/bin/python
     python benchmarks/rehearsal.py --quick      a hundredth of the sizes, for two minutes: a self-check
@@ -144,7 +144,7 @@ class Rehearsal:
             host.type("enroll", self._top / "authority", "--node", name, "-o", "credentials")
             paths = "--data", host.home / "ringgossip-data", "--credentials", host.home / "credentials"
             settings = host.type("config", "import", hosts_file, "--node", name, "--folders", *paths)
-            (host.home / "node.yaml").write_text(settings)
+            host.settings = yaml.safe_load(settings)
         for host in self._hosts.values():
             host.start()
 

@@ -42,6 +42,8 @@ def _mount(top: Path) -> Path:
     (top / "settings").write_text(
         f"WORKING_USER = root\nWORKING_GROUP = root\nNICE_LEVEL = 0\nDATA_PATH = {top}\n"
         f"MASTER_HOST = {_HOST}\nEXPORTS_FILENAME = {top}/exports\nHDD_CONF_FILENAME = {top}/disks\n"
+        # By default, deleted files stay on the server's disk for many minutes.
+        "CHUNKS_LOOP_MIN_TIME = 60\nCHUNKS_SOFT_DEL_LIMIT = 500\nCHUNKS_HARD_DEL_LIMIT = 1000\n"
     )
     run("mfsmaster", "-c", top / "settings", "start")
     run("mfschunkserver", "-c", top / "settings", "start")

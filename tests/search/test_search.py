@@ -215,7 +215,8 @@ def test_most_stories_have_only_the_commands_and_flags_of_the_readme() -> None:
     started = [peers for peers in clusters if peers[0].get("command") == "start"]
     assert len(started) > len(clusters) / 2
     for peer in (peer for peers in started for peer in peers):
-        assert peer.keys() - {"may"} == {"name", "command", "share", "deliver"}
+        of_volume = {"volume", "disk"} if "volume" in peer else set()
+        assert peer.keys() - {"may"} - of_volume == {"name", "command", "share", "deliver"}
         assert all(entry.keys() <= {"kind", "folder", "mirror"} for entry in peer["share"] + peer["deliver"])
 
 

@@ -19,5 +19,6 @@ def unknown_sizes(config: PeerConfig) -> Iterator[Problem]:
         yield problem(
             "disk_size_unknown",
             f"the size of the network volume with {names_text(unknown)} is unknown, so this peer may fill it",
-            "state the room for its folders in `disk:`, such as RINGGOSSIP_DISK='{size_bytes: 100 GB}'",
+            "state the room for its folders, such as `disk: {size_bytes: 100 GB}` in node.yaml; "
+            "without that file, RINGGOSSIP_DISK='{size_bytes: 100 GB}'",
         )
