@@ -16,6 +16,10 @@ import moosefs
 import pytest
 from waiting import until
 
+from ringgossip.errors import StoreError
+from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.index.connection import Index
+
 TOP = Path(__file__).parents[2]
 DATABASES = 16
 
@@ -26,6 +30,25 @@ DATABASES = 16
 def test_readme_commands_on_moosefs():
     variables = os.environ | {"PYTHONPATH": f"{TOP}{os.pathsep}{TOP / 'tests/helpers'}"}
     subprocess.run([sys.executable, moosefs.__file__, sys.executable, __file__], env=variables, check=True)
+
+
+def check_that_files_are_writable_after_a_quota(folder):
+    def write(database):
+        database.execute("REPLACE INTO meta VALUES ('test', randomblob(1000000))")
+
+    def fails(action):
+        try:
+            action()
+        except StoreError:
+            return True
+        return False
+
+    folder.mkdir()
+    index, ledger = Index.open(folder / "index.db", b"store"), Ledger(folder / "ledger.db")
+    actions = lambda: index.ask(write), lambda: ledger.apply_rules([os.urandom(100_000).hex()], 0.0)
+    for quota, is_full in ("1000", True), ("1000000000", False):
+        subprocess.run(["mfssetquota", "-L", quota, folder], check=True)
+        until(lambda is_full=is_full: list(map(fails, actions)) == [is_full] * 2, f"a quota of {quota}")
 
 
 class Machine:
@@ -72,6 +95,7 @@ def games_in(folder):
 
 
 def main():
+    check_that_files_are_writable_after_a_quota(Path(os.environ["VOLUME"], "quota"))
     trainer, player = Machine("start", 7946), Machine("join", 7947)
     trainer.start()
     trainer.run("token", "-o", player.home / "join.token")

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 from pathlib import Path
 from unittest import mock
 
@@ -61,6 +62,23 @@ async def test_drain_fails_until_a_file_that_cannot_be_followed_is_back(start: S
         moved.rename(path)
         assert (await a.peer.drain(30)).complete
         assert labels_in(b.data / "replicas") == labels_in(path)
+
+
+@on(**PLAYER_ON_VOLUME)
+async def test_new_file_stands_in_for_an_unfollowed_one_only_if_it_continues_it(
+    start: Start, a: Machine, b: Machine
+):
+    with mock.patch.object(held, "is_nfs", return_value=True):
+        path = play(a)
+        await trio.sleep(15)
+        shutil.copy(play(a), a.work / "copy").rename(path)
+        await trio.sleep(15)
+        assert "not_published" not in problems(a)
+
+        play(a).rename(a.work / "one.db")
+        for _ in range(5):
+            play(a)
+        assert not (await a.peer.drain(30)).complete
 
 
 @on(a={"share": [MODELS], "volume": True}, b={"deliver": [MODELS]})

@@ -8,7 +8,7 @@ under a hidden name, and its folder could not be removed.
 
 If the file cannot be read safely, `status` names it, and a drain fails while it is where it was moved to. If
 it was not held, nothing shows what was written after the last scan, or whether the file still exists. Then a
-drain fails until it is back.
+drain fails until it is back, or a new file of its name continues it.
 """
 
 import stat
@@ -26,7 +26,9 @@ import trio
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.node.sharing.attempts import Attempts
 from ringgossip.node.sharing.held import Held, inode_at
@@ -49,6 +51,7 @@ class _File:
     main: Held | None
     wal: HeldWal | None
     done: Signature | None = None  # `Seen.done`, from an attempt that still found the file
+    version: Record | None = None  # of its name, from before that scan
 
     def state(self) -> Signature:
         """Return the signature that a scan would find now."""
@@ -72,6 +75,7 @@ class _Departure(NamedTuple):
     readable_at: Path | None = None
     obstacle: str = ""
     is_followed: bool = True
+    version: Record | None = None
 
 
 class Departures:
@@ -178,7 +182,7 @@ class Departures:
         if location is not None:
             return _Fate.STAYS if self._is_shared(location) else _Fate.LEFT
         with suppress(OSError):
-            if (self._folder / name).stat().st_size >= file.state().size:
+            if file.main is not None and (self._folder / name).stat().st_size >= file.state().size:
                 return _Fate.CONTINUED  # Its writer saves by renaming a new file over it.
         return _Fate.LEFT
 
@@ -205,11 +209,15 @@ class Departures:
 
     async def publish(self) -> None:
         """Publish the files that the last scan has missed, and let them go."""
+        for name, file in self._files.items():
+            file.version = self._listed(name)
+        self._unpublished = self._unresolved()
         while self._departures:
             failed = await self._publish(*self._departures.pop(0))
             if failed is not None:
                 put_newest(self._unpublished, failed, trio.current_time(), _MAX_WARNINGS)
-                log.warning("%s", self._problem(failed).text)
+                if failed.is_followed or failed.name not in self._found:
+                    log.warning("%s", self._problem(failed).text)
         if self._leaving:
             await self._attempts.workers.call(self._leaving.clear)
 
@@ -226,7 +234,20 @@ class Departures:
             if current.location == departure.location:
                 return departure._replace(obstacle=obstacle)
             departure = current
-        return departure
+        return departure._replace(version=file.version or self._listed(departure.name))
+
+    def _listed(self, name: str) -> Record | None:
+        return None if self._attempts.records is None else self._attempts.records.listed(name)
+
+    def _unresolved(self) -> dict[_Departure, float]:
+        return {gone: at for gone, at in self._unpublished.items() if not self._is_continued(gone, at)}
+
+    def _is_continued(self, gone: _Departure, at: float) -> bool:
+        """A writer may save by renaming a new file over the last. Without a hold, only content shows it."""
+        seen, later = self._attempts.settling.seen.get(gone.name), self._listed(gone.name)
+        if gone.is_followed or gone.version is None or later is None or seen is None or seen.done_at < at:
+            return False
+        return seen.content is not None and descent(gone.version, later) is Descent.CONTINUES
 
     def _is_done(self, departure: _Departure) -> bool:
         """Return whether the file's last state needs no attempt."""
@@ -237,7 +258,7 @@ class Departures:
         is_known = not state.size or any(map(state.same_file, filter(None, (published, departure.done))))
         if is_known and departure.is_followed:
             return True
-        record = None if attempts.records is None else attempts.records.listed(departure.name)
+        record = self._listed(departure.name)
         # `offload` publishes a file itself, and then deletes it.
         return (
             record is not None and record.life.has_offloaded_games and record.life.modified_ns >= state.mtime
@@ -250,12 +271,12 @@ class Departures:
 
     def stranded(self) -> list[Path]:
         """Return the moved files whose last games would be lost with this machine."""
-        left = (gone for gone in self._unpublished if gone.location or not gone.is_followed)
+        left = (gone for gone in self._unresolved() if gone.location or not gone.is_followed)
         return [gone.location or self._folder / gone.name for gone in left]
 
     def problems(self) -> Iterator[Problem]:
         """Yield a warning for each file that left with changes which could not be published."""
-        for departure, at in self._unpublished.items():
+        for departure, at in self._unresolved().items():
             if departure.location or not departure.is_followed or trio.current_time() < at + _WARNING_SECONDS:
                 yield self._problem(departure)
 

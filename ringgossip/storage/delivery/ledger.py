@@ -6,8 +6,8 @@ thread writes it; any thread may read `entries`.
 
 import json
 import sqlite3
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Lock
 from typing import Any, Final
@@ -49,6 +49,15 @@ class Ledger:
 
     def _open(self) -> None:
         self.entries = Entries()
+        self._connect()
+        try:
+            for path, text in self._database.execute(_ALL):
+                self.entries.put(path, parse_entry(text))
+        except BaseException:
+            self._database.close()
+            raise
+
+    def _connect(self) -> None:
         self._database = sqlite3.connect(self._file, isolation_level=None, check_same_thread=False)
         try:
             self._database.execute(SQLITE_FULL_SYNC)
@@ -56,11 +65,22 @@ class Ledger:
                 f"{_EXCLUSIVE}; PRAGMA journal_mode=WAL;"
                 "CREATE TABLE IF NOT EXISTS delivered (path TEXT PRIMARY KEY, entry TEXT) WITHOUT ROWID"
             )
-            for path, text in self._database.execute(_ALL):
-                self.entries.put(path, parse_entry(text))
         except BaseException:
             self._database.close()
             raise
+        self._has_failed = False
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        """MooseFS repeats a write error until the file is closed, even after its quota was raised."""
+        try:
+            if self._has_failed:
+                self._database.close()
+                self._connect()
+            yield
+        except sqlite3.Error as error:
+            self._has_failed |= isinstance(error, sqlite3.OperationalError)
+            raise StoreError(f"{self._file} cannot be written: {error}") from None
 
     def put(self, path: str, entry: Entry, *, durable: bool = False) -> None:
         """Store an entry. Unless `durable`, it survives a killed process but maybe not a power failure."""
@@ -83,11 +103,9 @@ class Ledger:
 
     def apply_rules(self, rules: Iterable[str], now: float) -> dict[str, float]:
         """Store the rules in effect; return the Unix time since which each has applied without a break."""
-        try:
+        with self._writing():
             self._database.execute("CREATE TABLE IF NOT EXISTS rules (rule TEXT PRIMARY KEY, since REAL)")
             stored = dict(self._database.execute("SELECT rule, since FROM rules"))
-        except sqlite3.Error as error:
-            raise StoreError(f"{self._file} cannot be written: {error}") from None
         since = {rule: stored.get(rule, now) for rule in rules}
         if since != stored:
             self._write("DELETE FROM rules WHERE rule = ?", [(one,) for one in stored.keys() - since], True)
@@ -95,15 +113,14 @@ class Ledger:
         return since
 
     def _write(self, statement: str, rows: Sequence[tuple[object, ...]], durable: bool) -> None:
-        try:
+        with self._writing():
             self._database.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
             with self._database:  # commits, or rolls back after an error
                 self._database.execute("BEGIN")
                 self._database.executemany(statement, rows)
-        except sqlite3.Error as error:
-            raise StoreError(f"{self._file} cannot be written: {error}") from None
 
     def close(self) -> None:
+        self._has_failed = False  # No late write may open it again.
         self._database.close()
 
 

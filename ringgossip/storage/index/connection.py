@@ -31,6 +31,7 @@ FORMAT: Final = 1
 # Set when the first manifest page is stored as a delta, which older releases would treat as corruption.
 FORMAT_WITH_DELTAS: Final = 2
 _APPLICATION: Final = 0x52474F53  # SQLite application_id; distinguishes the index from a user's database
+_EXCLUSIVE: Final = "PRAGMA locking_mode=EXCLUSIVE"
 _QUEUE: Final = 4096
 _COMMIT_DELAY: Final = 0.05  # commit delay for writes that no caller waits for
 _CHECK_UP_TO: Final = 256 * 2**20  # Larger indexes skip the startup check, which reads everything.
@@ -71,7 +72,9 @@ class Index:
     def __init__(self, connection: sqlite3.Connection, born: bool, path: Path) -> None:
         self.born = born
         self._suspect = _suspect(path)
+        self._path = path
         self._connection = connection
+        self._has_failed = False
         self._queue: deque[Pending[Any]] = deque()
         self._uncommitted: list[Pending[Any]] = []
         self._connection_lock = threading.Lock()  # held by the thread that uses the connection
@@ -123,9 +126,10 @@ class Index:
             if not stale:
                 self._perform()
             try:
+                self._reopen_after_failure()
                 return work(self._connection)
             except sqlite3.Error as problem:
-                if not self._connection.in_transaction:
+                if self._has_failed or not self._connection.in_transaction:
                     self._end(problem)  # SQLite has rolled back the uncommitted writes.
                 raise self._explained(problem) from None
 
@@ -180,8 +184,9 @@ class Index:
 
     def _attempt(self, batch: list[Pending[Any]]) -> bool:
         """Run a batch atomically; return False if it has several operations and one failed."""
-        connection = self._connection
         try:
+            self._reopen_after_failure()
+            connection = self._connection
             if not connection.in_transaction:
                 connection.execute("BEGIN")
             connection.execute("SAVEPOINT work")
@@ -204,15 +209,28 @@ class Index:
                 return False
             batch[0].problem = self._explained(failure)
         self._uncommitted += batch
-        if not connection.in_transaction:
+        if self._has_failed or not self._connection.in_transaction:
             self._end(failure)
         return True
+
+    def _reopen_after_failure(self) -> None:
+        """MooseFS repeats a write error until the file is closed, even after its quota was raised."""
+        if self._has_failed:
+            self._connection.close()
+            uri = f"{self._path.absolute().as_uri()}?mode=rw"
+            self._connection = sqlite3.connect(
+                uri, uri=True, timeout=1.0, isolation_level=None, check_same_thread=False
+            )
+            self._connection.execute(_EXCLUSIVE)
+            _configure(self._connection)
+            self._has_failed = False
 
     def _end(self, problem: Exception | None) -> None:
         """Complete the uncommitted operations: successfully, or by rolling back with `problem`."""
         if problem is not None:
             with contextlib.suppress(sqlite3.Error):
                 self._connection.execute("ROLLBACK")
+            self._has_failed |= (getattr(problem, "sqlite_errorname", "") or "").startswith("SQLITE_IOERR")
         for pending in self._uncommitted:
             if problem is not None and pending.problem is None:
                 pending.problem = self._explained(problem)
@@ -273,12 +291,7 @@ def explain(problem: Exception, path: Path | None = None) -> Exception:
     return StoreError(f"{what} failed: {problem}")
 
 
-def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
-    connection.execute("PRAGMA locking_mode=EXCLUSIVE")
-    newborn = not connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
-    if newborn:
-        # Set before WAL mode, so that the main file identifies itself even in a copy of a live data folder.
-        connection.execute(f"PRAGMA application_id={_APPLICATION}")
+def _configure(connection: sqlite3.Connection) -> None:
     connection.execute("PRAGMA journal_mode=WAL")
     connection.execute("PRAGMA synchronous=FULL")
     connection.execute(SQLITE_FULL_SYNC)
@@ -287,6 +300,15 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
     connection.execute("PRAGMA secure_delete=OFF")
     connection.execute("PRAGMA cache_size=-8192")
     connection.execute("PRAGMA journal_size_limit=67108864")
+
+
+def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
+    connection.execute(_EXCLUSIVE)
+    newborn = not connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
+    if newborn:
+        # Set before WAL mode, so that the main file identifies itself even in a copy of a live data folder.
+        connection.execute(f"PRAGMA application_id={_APPLICATION}")
+    _configure(connection)
     if newborn:
         connection.execute("BEGIN IMMEDIATE")
         for statement in (*filter(str.strip, SCHEMA.split(";")), *LATER):

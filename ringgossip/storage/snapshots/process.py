@@ -67,7 +67,7 @@ PARENT_CHECK_SECONDS = 5.0
 MAX_REQUEST_BYTES = 1 << 20
 SYNC_SECONDS = 0.05  # interval between syncs during a copy
 
-TOO_LARGE = "integrity not checked: it is large"
+TOO_LARGE = "integrity not checked: it is large, or the disk is tight"
 # Constraint violations: rows that predate a constraint, or were written while it was not enforced. The pages
 # are intact in that case. (SQLite, "PRAGMA integrity_check"; the messages are from its pragma.c.)
 BROKEN_RULE = re.compile(
