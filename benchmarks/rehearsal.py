@@ -145,6 +145,7 @@ class Rehearsal:
             paths = "--data", host.home / "ringgossip-data", "--credentials", host.home / "credentials"
             settings = host.type("config", "import", hosts_file, "--node", name, "--folders", *paths)
             host.settings = yaml.safe_load(settings)
+        self._hosts["volume"].settings["receive"] = ["models"]  # as the page `volumes` advises
         for host in self._hosts.values():
             host.start()
 
