@@ -3,6 +3,7 @@
 import inspect
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -338,7 +339,8 @@ def test_examples_of_the_manual_pass_mypy(tmp_path: Path, monkeypatch: pytest.Mo
     header = "# mypy: allow-untyped-defs, allow-untyped-calls, allow-subclassing-any\n"
     for page in TEXTS:
         for at, text in enumerate(blocks(page, "python")):
-            name = "game" if text.startswith("# game.py") else f"{Path(page).stem}_{at}"  # Others import it.
+            imported = re.match(r"# (game|committing)\.py", text)
+            name = imported[1] if imported else f"{Path(page).stem}_{at}"
             (tmp_path / f"{name}.py").write_text(header + text)
     report, errors, _ = mypy.run(["--strict", str(tmp_path)])
     assert [line for line in report.splitlines() if tmp_path.name in line] == [] and not errors

@@ -15,7 +15,7 @@ from tests.node.test_ranks import listed, write
 from tests.node.test_several_machines import READER, Job, models, warnings
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.scenarios import MIRROR, Start, on, problems
+from tests.search.scenarios import MIRROR, Start, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 JOB = Job()
@@ -229,7 +229,7 @@ def test_killed_save_of_one_machine_is_named_but_never_moved(tmp_path, folder, s
 
 
 @on(a=MIRROR, b=MIRROR)
-async def test_link_to_a_joint_step_holds_nothing_back_and_is_reported(start: Start, a, b) -> None:
+async def test_link_to_a_joint_step_travels_with_it(start: Start, a, b) -> None:
     for step in (1, 2):
         write(a, f"step-{step}/{SHARDS[0]}")
         write(b, f"step-{step}/{SHARDS[1]}")
@@ -238,4 +238,4 @@ async def test_link_to_a_joint_step_holds_nothing_back_and_is_reported(start: St
         (a.work / "models/last").symlink_to(f"step-{step}")
         await until_quiet(40)
         assert {f"step-{step}/{file}" for file in (".metadata", *SHARDS)} <= {*models(b)}
-    assert "on each machine" in await warnings(a) and "on each machine" in str(problems(a))
+    assert (b.work / "models/last").readlink().name == "step-2" and not await warnings(a)
