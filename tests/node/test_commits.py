@@ -194,7 +194,8 @@ async def test_trainer_that_is_alone_keeps_only_its_newest_commit(start, a, b):
 @on(a=TRAINER | SLOW, b=PLAYER)
 async def test_reader_never_takes_a_part_of_a_commit(start, a, b):
     write(a, "small")
-    await commit(a, "large", size=5_000_000)
+    await commit(a, "large", size=20_000_000)
+    await b.peer.wait_for("models", "small", timeout=100)  # It may queue behind chunks of the large file.
     await a.stop()
     await trio.sleep(150)
     assert [file.name for file in b.peer.artifacts(complete=True)] == ["small"] and not shown(b)
