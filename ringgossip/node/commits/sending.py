@@ -93,7 +93,7 @@ class Sender:
                     self.failures.pop(commit.scope, None)
                     self._wake.set()
                     await self._store_or_refuse(commit)
-                    # A commit that has to wait is read again, because the store retains only so many files.
+                    # A commit that has to wait is read again, because the store limits its unsigned files.
                     for due in commits.take_due(trio.current_time()):
                         files, read = (read, []) if due is commit and is_first else ([], read)
                         self._due.append(
