@@ -5,11 +5,15 @@ import json
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from _cluster import family, wait_until
+
+import ringgossip
 
 _ROUTER = "10.98.0.254"
 
@@ -29,6 +33,7 @@ class Host:
         self.verb = ["peer"]
         self.settings: dict[str, Any] = {}  # of node.yaml
         self.disk = {"min_free_bytes": "5 GB"}  # All hosts share one disk, of which they may take over 70 %.
+        self.received: list[tuple[float, int]] = []  # times, with the bytes since the peer's start
         self._enter: list[str] = []
         for folder in self.models, self.games, self.arrays, home / "data/selfplay":
             folder.mkdir(parents=True)
@@ -85,9 +90,15 @@ class Host:
                     os.kill(pid, signal.SIGKILL)
             self._peer.wait()
 
+    def note_received(self) -> None:
+        with contextlib.suppress(ringgossip.RinggossipError):  # The peer is down.
+            counters = ringgossip.connect(self.home / "ringgossip-data").status()["counters"]
+            self.received.append((time.time(), counters["chunk_bytes_received"]))
+
     def events(self) -> Iterator[dict[str, Any]]:
         """Yield the log lines of all its runs."""
         with self.log.open() as log:
             for line in log:
-                with contextlib.suppress(ValueError):
-                    yield json.loads(line)
+                with contextlib.suppress(ValueError, KeyError):
+                    event = json.loads(line)
+                    yield event | {"time": datetime.fromisoformat(event["time"]).timestamp()}

@@ -12,8 +12,8 @@ events   A rolling upgrade, a reboot of that trainer, a mistaken `rm`, and two p
          notice. Their replacements join with a token and the README's flags.
 
 It fails unless both trainers get every game, every model loads everywhere, and the deleted one comes back. It
-lists each lag over 10 s, and each new copy of a database after the upgrade began.
-Needs root, MooseFS, torch and 65 GB of disk.
+lists each lag over 10 s, and after the upgrade began, each new copy of a database and each burst of games,
+which would show a database that is sent again. Needs root, MooseFS, torch and 65 GB of disk.
 
     python benchmarks/rehearsal.py --released OLD/bin/python
     python benchmarks/rehearsal.py --quick      a hundredth of the sizes, for two minutes: a self-check
@@ -36,7 +36,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from datetime import datetime
 from pathlib import Path
 from statistics import median
 from threading import Event, Lock
@@ -55,6 +54,7 @@ PLAYERS = ("large", "volume", "slow", "spot")
 BOARDS = ("hex8", "square8", "square19", "hexagonal")
 MODELS = [f"canonical_{board}_{players}p.pth" for board in BOARDS for players in (2, 3, 4)]
 _LONG_LAG = 10.0
+_BURST = 8e6  # bytes in 5 s: below half a database, and below what the slow link carries
 _CATCH_UP = 180.0  # seconds after the last game
 
 
@@ -174,6 +174,11 @@ class Rehearsal:
         while not self._is_over.wait(0.5):
             self._read_once()
 
+    def _meter(self) -> None:
+        while not self._is_over.wait(5):
+            for host in list(self._hosts.values()):
+                host.note_received()
+
     def _save(self, name: str) -> None:
         import torch
 
@@ -243,7 +248,7 @@ class Rehearsal:
     def run(self) -> None:
         self._began = time.time()
         with ThreadPoolExecutor() as pool:
-            programs = [pool.submit(self._play), pool.submit(self._read)]
+            programs = [pool.submit(program) for program in (self._play, self._read, self._meter)]
             try:
                 for minute, step, argument in self._script():
                     time.sleep(max(0, self._began + minute / 60 * self._seconds - time.time()))
@@ -302,7 +307,7 @@ class Rehearsal:
                 if is_late:
                     late.append((times[0], f"{title}: {len(lags)} games were up to {max(lags):.0f} s late"))
         print(table(["after the upgrade", "games", "median lag", "worst"], rows))
-        for at, text in sorted([*late, *self._new_copies()]):
+        for at, text in sorted([*late, *self._new_copies(), *self._bursts()]):
             print(f"{at - self._began:6.0f} s  {text}")
         for host in self._hosts.values():
             status = json.loads(host.type("status", "--json", check=False))
@@ -322,8 +327,26 @@ class Rehearsal:
                     event.get("event") == "TransferStarted" and name.startswith("games/") and name not in held
                 ):
                     held.add(name)
-                    if (at := datetime.fromisoformat(event["time"]).timestamp()) > self._upgrade_began:
+                    if (at := event["time"]) > self._upgrade_began:
                         yield at, f"{host.name} fetches {name}, {event['size'] / 1e6:.0f} MB"
+
+    def _bursts(self) -> Iterator[tuple[float, str]]:
+        """Yield the bursts of received bytes beyond the models and arrays that were being fetched."""
+        for host in (*self._hosts.values(), *self._gone):
+            started, files = {}, []
+            for event in host.events():
+                name = event.get("artifact", "")
+                if event.get("event") == "TransferStarted" and not name.startswith("games/"):
+                    started.setdefault(name, event["time"])
+                elif event.get("event") == "ArtifactCompleted" and name in started:
+                    files.append((started.pop(name), event["time"], event["size"]))
+            for (begin, before), (end, after) in itertools.pairwise(host.received):
+                other = sum(size for start, finish, size in files if start < end and finish > begin)
+                if end > self._upgrade_began and (games := after - before - other) > _BURST:
+                    yield (
+                        end,
+                        f"{host.name} has received {games / 1e6:.0f} MB of games in {end - begin:.0f} s",
+                    )
 
 
 def main() -> int:
