@@ -395,6 +395,16 @@ def test_interrupted_transfer_resumes(tmp_path: Path) -> None:
         assert second.begin_partial(record, manifest) == (0, 0)
 
 
+@pytest.mark.parametrize(("arrived", "files"), [([], 1), ([0], 2)])
+def test_downloads_that_are_superseded_in_turn_do_not_pile_up(tmp_path: Path, arrived, files) -> None:
+    with Store.open(tmp_path) as store:
+        for sequence in range(1, 6):
+            manifest = manifest_of(data := content(5 * MIB, seed=sequence))
+            fill(store, record_of(manifest, sequence=sequence), manifest, data, only=arrived)
+            store.abandon(manifest.root, keep=True)
+        assert len(list((tmp_path / "partial").iterdir())) == files
+
+
 def test_chunks_stored_in_any_artifact_are_not_fetched(store: Store) -> None:
     old = content(8 * MIB + 100)
     receive(store, old)

@@ -339,7 +339,21 @@ class Spares:
             basis = self._clone(record, manifest)
         if basis is None and Destination.SPARE in allowed and self._in_place:
             basis = self._take_most_similar(record, manifest)
+        self._discard_earlier_attempts(record)
         return basis
+
+    def _discard_earlier_attempts(self, record: Record) -> None:
+        """Delete the interrupted downloads of earlier versions, except the one with the most chunks.
+
+        Behind a slow link, each version of a database may be superseded before any of it arrives. Each
+        attempt has allocated the whole size, so they would fill the disk.
+        """
+        earlier = (row for row in self.of_artifact(record) if row.record.sequence < record.sequence)
+        attempts = sorted((row for row in earlier if not _is_whole(row)), key=_chunks_in)
+        if attempts and _chunks_in(attempts[-1]):
+            attempts.pop()  # The new download copies what it can from that one.
+        for row in attempts:
+            self.discard(row.record.root)
 
     def _take_most_similar(self, record: Record, manifest: Manifest) -> Basis | None:
         found = []
@@ -539,6 +553,9 @@ def _has_much(common: BitSet) -> bool:
     return common.count >= _MIN_COMMON * common.length
 
 
+def _chunks_in(row: tables.PartialRow) -> int:
+    return int.from_bytes(row.have, "little").bit_count()
+
+
 def _is_whole(row: tables.PartialRow) -> bool:
-    count = chunk_count(row.record.size, row.record.chunk_size)
-    return int.from_bytes(row.have, "little").bit_count() == count
+    return _chunks_in(row) == chunk_count(row.record.size, row.record.chunk_size)
