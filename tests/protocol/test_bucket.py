@@ -266,6 +266,12 @@ def test_token_node_cannot_take_uploads_from_an_enrolled_writer() -> None:
     assert uploads(world) == [("home", "net.pt", 1)]
 
 
+def test_enrolled_writer_without_the_read_right_says_so_also_beside_a_token_node() -> None:
+    world = started(spec("player", KEYS, reads=("games",)), spec("rented", KEYS, joined=True), spec("author"))
+    publish(world, 2, "models", "net.pt", wait=100.0)
+    assert says(core(world, 0).query.bucket(world.now).faults[0], "cannot be uploaded ... read rights")
+
+
 def test_writer_that_may_not_receive_a_kind_says_so() -> None:
     world = started(spec("boss", KEYS, want=(), role="coordinator"), spec("rented"))
     publish(world, 1, "games", "games.db", wait=100.0)

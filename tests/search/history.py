@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
-from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -95,14 +94,6 @@ class History:
         at = self.deleted_at.get(name, math.inf)
         is_near_a_kill = any(abs(at - killed_at) < _ONE_SAVE for killed_at in self.killed_at)
         return name not in self.missed_at_a_start | self.cleared and not is_near_a_kill
-
-    def may_be_one_save(self, names: set[str]) -> bool:
-        """Return whether these checkpoints were all saved within the settle time of one moment."""
-        times = [[item.saved_at for item in self.named(name).values()] for name in names]
-        return len(names) < 2 or any(
-            all(any(0 <= at - first < _SETTLING for at in of_name) for of_name in times)
-            for first in chain.from_iterable(times)
-        )
 
     def overwrite(self, machine: str | None, name: str, but: Iterable[str] = ()) -> None:
         """Note that a name gets other content. That never ends a game."""

@@ -162,6 +162,9 @@ class Machine:
         assert self.peer is not None
         return labels_in(*(Path(one.path) for one in self.peer.artifacts() if one.path))
 
+    def undo_copies(self) -> list[Record]:
+        return self.peer._engine.core.query._m.undo.copies()
+
     def trash(self) -> list[Record]:
         return self.peer._engine.core.query.trash()
 

@@ -63,6 +63,16 @@ def _rule(machine: Machine, kind: str, name: str) -> Data | None:
     return next((one for one in rules if one["kind"] == kind and fnmatch(name, one.get("match", "*"))), None)
 
 
+def _left_together(machine: Machine, origin: str, names: set[str]) -> bool:
+    """Return whether these checkpoints are one save. A save that waits takes the next one along."""
+    copies = [record for record in machine.undo_copies() if record.origin == origin]
+    times = [
+        [record.life.published_at for record in copies if record.name.partition("/")[0] == name]
+        for name in names
+    ]
+    return len(names) < 2 or max(map(min, times)) - min(map(max, times)) <= 5000  # milliseconds
+
+
 def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[str, str], set[str]]:
     """Return the expired checkpoints that a node keeps for `rollback`, by author and series."""
     kept = {version.rpartition("@")[0] for version in kept_for_undo(machine)}
@@ -331,9 +341,9 @@ class Oracle:
             if (machine.data / "replicas" / one.text).exists()
         }
         undoable = _set_aside(machine, known)
-        for names in undoable.values():
+        for (origin, _), names in undoable.items():
             rotated = set(filter(self._history.is_rotation, names))
-            if not self._history.may_be_one_save(rotated):
+            if not _left_together(machine, origin, rotated):
                 yield Finding(
                     "more than one step is kept", machine.name, min(rotated), f"{len(rotated)} names"
                 )

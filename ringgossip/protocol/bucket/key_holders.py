@@ -7,7 +7,7 @@ loses access, its artifacts pass to the next one.
 
 `marker:ID` says which bucket that is. Until a node knows the marker, the ID in the first word stands for it.
 
-Token nodes run on other people's machines. They count only while no enrolled member can do the job, so that a
+Token nodes run on other people's machines. They count only while no enrolled member has access, so that a
 false claim cannot stop uploads.
 """
 

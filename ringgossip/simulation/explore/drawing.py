@@ -169,6 +169,11 @@ class _Drawing:
             bucket |= self._maybe(0.7, kinds=self._kinds) if LOG in self._subjects else {}
             for peer in self._some(peers, 0.8 if self._is_failover else 0.5):
                 peer["bucket"] = bucket
+            with_keys = [peer for peer in peers if "bucket" in peer]
+            if any(peer.get("joined") for peer in with_keys):
+                # Token nodes do not stand in for an enrolled one that may not read. Its `status` says so.
+                for peer in (peer for peer in with_keys if not peer.get("joined")):
+                    peer.pop("reads", None)
 
     def _limit_receivers(self, random: Random) -> None:
         """Give the receivers of a finished pipeline a `keep:` that its pointers and logs exceed."""

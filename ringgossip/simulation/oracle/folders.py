@@ -91,8 +91,8 @@ class Folder:
         if before is not None and KINDS[record.kind].live and not ledger.may_be_ended(before):
             author = self._oracle.machines.get(before.origin)
             is_living = author is not None and author.running and self._oracle.is_calm
-            # Another author's pointer may stand in for one whose target is missing.
-            if before.key != record.key and is_living and target_of(record) is None:
+            # Another author's file may stand in for a pointer whose target is missing or superseded.
+            if before.key != record.key and is_living and not (target_of(before) or target_of(record)):
                 raise self._violation("a flat path left its living author", record)
             if before.key == record.key and record not in ledger.since(before):
                 raise self._violation("a log went back", record)

@@ -50,6 +50,7 @@ class Oracle:
         self.offloaded: set[Version] = set()
         self._has_drained: set[str] = set()
         self._given_up: set[Record] = set()  # deleted from a mirror, which has released its copy
+        self._beyond_keep_at: dict[Record, float] = {}  # when a node with `keep:` last dropped it
         self.returned: set[Record] = set()  # offloaded, and downloaded again by the author
         self._pinning: dict[tuple[str, ArtifactKey], tuple[int, bool]] = {}  # (ticket, whether it must work)
         self.collecting: dict[str, list[bool]] = {}  # machine -> `force` of each `gc` that runs there
@@ -161,6 +162,8 @@ class Oracle:
         ledger, here = self.ledger, self.machines[name]
         here.held = [one for one in here.held if one != record]
         what, gcs = f"{name} removed {label(record)}", self.collecting.get(name, ())
+        if record.kind in here.keeps and not KINDS[record.kind].live:
+            self._beyond_keep_at[record] = ledger.now
         if record.origin == name and (record.root in here.files.values() or record in self._given_up):
             return
         if ledger.covers([one for one in here.held if one.key == record.key], record):
@@ -271,8 +274,12 @@ class Oracle:
             for machine, one in self._elsewhere(name, ledger.now - began)
             if (machine.running or machine.name in running) and machine.name not in self._released
         ]
+        # `keep:` drops history unasked, so a drain cannot tell whether that is just before its end, or after.
+        beyond_keep = {record for record, at in self._beyond_keep_at.items() if at >= began}
         self._released.setdefault(name, ledger.now)
         for record in (one for one in here.held if one in held or one.origin == name):
+            if record in beyond_keep and ledger.covers(others, record):
+                continue
             is_needed = not (ledger.may_be_ended(record) or record in self._given_up)
             if is_needed and not self._survives(record, name, held, others):
                 guarantee = "epochs_kept" if self._is_earlier_database(record) else "reports_true"
