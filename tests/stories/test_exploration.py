@@ -435,3 +435,34 @@ def test_version_that_is_lost_with_its_author_gives_way_to_the_one_before() -> N
 
 def test_version_that_arrives_after_an_eviction_stays_behind_a_later_predecessor() -> None:
     assert run_seed(drawn(42121), 42121).passed
+
+
+def test_offloaded_log_leaves_its_emptied_path_to_another_author() -> None:
+    ending = play("""
+        peers:
+          - {name: a, want: [files], share: [{kind: files}], deliver: [{kind: files}]}
+          - {name: b, want: [files], share: [{kind: files}]}
+        safety: 50
+        workload:
+          - publish: {by: a, kind: files, name: train.log, size: 4 KiB, at: 4}
+          - offload: {by: a, kind: files, name: train.log, copies: 1, force: true, at: 10}
+          - take: {by: a, kind: files, name: train.log, at: 17}
+          - save: {by: b, kind: files, name: train.log, size: 4 KiB, at: 23}
+    """)
+    assert [record.origin for record in ending.chores("a").delivered.values()] == ["b"]
+
+
+def test_lone_new_node_delivers_a_model_whose_rival_has_outlived_its_lifetime() -> None:
+    ending = play(f"""
+        peers:
+          - {{name: a}}
+          - {{name: b, retention: [{{kind: models, seconds: 15}}]}}
+          - {{name: c, want: [models], deliver: [{{kind: models}}], {BUCKET}}}
+        safety: 100
+        workload:
+          - publish: {{by: a, name: step-8, size: 4 KiB, at: 10}}
+          - publish: {{by: b, name: step-8, size: 4 KiB, at: 20}}
+          - terminate: {{peers: [a, b], at: 60}}
+          - replace: {{peers: c, at: 60}}
+    """)
+    assert [record.origin for record in ending.chores("c").delivered.values()] == ["a"]

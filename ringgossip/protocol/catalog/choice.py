@@ -94,6 +94,7 @@ class Choice:
         self._name = context.name
         self._catalog = context.catalog
         self._flags = context.flags
+        self._rules = context.rules
         self._versions = context.versions
         self._placement = context.placement
         self._history = history
@@ -164,8 +165,13 @@ class Choice:
     def candidates(self, slot: Slot, delivered: Entry | None, now: float, all_here: bool) -> list[Record]:
         """Return the `rivals` that may get the path. With `all_here`, as if this node had every replica."""
         listed = [rival for rival in self.rivals(slot) if not _is_prefix(rival, delivered)]
+        listed = [rival for rival in listed if not self._is_skipped(rival)] or listed
         is_contested = len(listed) > 1 and KINDS[slot.kind].live
         return self._first_living(listed, delivered, now, all_here) if is_contested else listed
+
+    def _is_skipped(self, record: Record) -> bool:
+        """A lone node does not download what its own clock calls expired, so no rival may wait for that."""
+        return self._rules.is_overdue(record) and self.readable(record) is None
 
     def awaited(self, slot: Slot, delivered: Entry | None, now: float) -> Record | None:
         """Return another node's version that `delivery` would choose if this node had every replica."""
@@ -234,12 +240,15 @@ class Choice:
         self, listed: list[Record], delivered: Entry | None, now: float, all_here: bool
     ) -> list[Record]:
         """Pick one author of a growing file. Following the latest would swap the path with every append."""
+        is_emptied = delivered is not None and delivered.signature is None
 
         def rank(record: Record) -> tuple[bool, bool, bool, bool, int, str]:
             has_path = delivered is not None and record.key == delivered.key
-            is_here = all_here or has_path or self.readable(record) is not None
             is_living = self.is_living(record.origin, now)
             is_ours = record.origin == self._name
+            # We do not download what we have offloaded, so it cannot refill a path that the user has emptied.
+            can_fill_path = not (is_ours and record.life.offloaded and is_emptied)
+            is_here = ((all_here or has_path) and can_fill_path) or self.readable(record) is not None
             return is_here, is_living, has_path, is_ours, record.life.published_at, record.origin
 
         return [max(listed, key=rank)]
