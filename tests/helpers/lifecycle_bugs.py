@@ -45,7 +45,7 @@ class Bug(NamedTuple):
     def plant(self, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(self.owner, self.name, self.wrap(getattr(self.owner, self.name)))
         if self.without_undo:
-            patch.setattr(Versions, "_previous", lambda versions, key: [])
+            patch.setattr(Versions, "_previous", lambda versions, key, **options: [])
 
 
 def returns(value: object) -> Callable[[Any], Any]:
@@ -93,7 +93,7 @@ BUGS = {
         lambda original: lambda *arguments: [],
     ),
     "own_leftover_is_published": Bug(
-        106,
+        254,
         "latest_counts: a leftover replaced a deliberate publication",
         Authorship,
         "_is_own_leftover",
@@ -194,7 +194,7 @@ BUGS = {
         9, "folders_right: a pointer came before its target", Pointing, "is_there", returns(True)
     ),
     "pointer_holds_nothing": Bug(
-        135, "folders_right: the target of a pointer was removed", delivered.Entries, "pointers", returns([])
+        102, "folders_right: the target of a pointer was removed", delivered.Entries, "pointers", returns([])
     ),
     "flat_path_follows_the_latest_author": Bug(
         24,
