@@ -99,7 +99,7 @@ class GoneNodes:
     def _remedy(self, gone_for: str) -> str:
         authority = shlex.quote(str(self._engine.store.data)) if self._has_authority else "AUTHORITY"
         return (
-            f"`ringgossip retire {authority} --gone-for {gone_for}` ends them for good "
+            f"`ringgossip retire {authority} --gone-for {gone_for}` ends them permanently "
             "(try it with --dry-run), and `ringgossip gc --force` then frees their space"
         )
 

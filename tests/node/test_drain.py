@@ -54,6 +54,25 @@ async def test_drain_copies_the_last_games_files_and_sidecars(config, tmp_path, 
             assert "torn.slow could be published" in caplog.text
 
 
+@pytest.mark.slow
+async def test_sidecar_of_a_model_that_is_copied_back_is_no_problem(config, tmp_path, publishes_at_once):
+    (folder := tmp_path / "shared").mkdir()
+    (folder / "net.bin").write_bytes(b"weights")
+    (folder / "net.bin.sha256").write_text("hash")
+    share = ShareFolder(
+        kind="models", folder=folder, match="*.bin", settle_seconds=0.3, sidecars=(".sha256",)
+    )
+    async with (
+        open_peer(config("alice", want=("models",))) as stays,
+        open_peer(config("bob", stays.address, share=(share,))) as leaves,
+    ):
+        await until_async(lambda: len(stays.artifacts(complete=True)) == 2, "the model and its sidecar")
+        (folder / "net.bin").unlink()
+        (folder / "net.bin").write_bytes(b"weights")
+        assert (await leaves.drain(TIMEOUT)).complete
+        assert "older than" not in str(leaves.status()["shared"])
+
+
 async def test_drain_is_incomplete_while_a_shared_file_is_refused(config, tmp_path, publishes_at_once):
     folder = tmp_path / "shared"
     folder.mkdir()

@@ -207,7 +207,7 @@ class Sidecars:
             if not stat.S_ISREG(state.st_mode):
                 continue
             if signature != file.sent.get(suffix):
-                if signature.mtime < file.signature.mtime:
+                if signature.mtime < file.signature.mtime and not self._went_with(file, suffix, signature):
                     # Until the file has settled, its writer may be about to replace the sidecar.
                     if _age(file.signature.ctime) >= settle:
                         problems[suffix] = f"it is older than {file.path.name}; write it after that file"
@@ -251,6 +251,10 @@ class Sidecars:
                 return digest.hexdigest().encode() in stated
         *then, root = self._bundled(file.record.key).get(suffix, [""])
         return then != list(signature.identity()) or root == file.record.root.hex()
+
+    def _went_with(self, file: _File, suffix: str, signature: Signature) -> bool:
+        """Return whether a sidecar was bundled with this content, which the user has since copied back."""
+        return self._bundled(file.record.key).get(suffix) == [*signature.identity(), file.record.root.hex()]
 
     def _bundled(self, key: ArtifactKey) -> dict[str, list[int | str]]:
         """Return, by suffix, the identity of the sidecar that was last bundled, and then its file's root."""
