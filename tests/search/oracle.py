@@ -306,6 +306,12 @@ class Oracle:
         seen: set[str] = set()
         problems = machine.peer.status()["problems"]
         remedies = [problem["remedy"] for problem in problems if problem["code"] == "games_continued"]
+        known = machine.peer.artifacts("games", unlisted=True)
+        withdrawn = {
+            (artifact.origin, artifact.name)
+            for artifact in known
+            if artifact.unlisted == "withdrawn" and artifact.name in self._history.handled
+        }
         for path in files_in(machine.inbox / "games"):
             if path.suffix == ".deleted":
                 yield Finding("deleted games are delivered", machine.name, path.name)
@@ -313,6 +319,8 @@ class Oracle:
                 continue  # It was delivered before the index was lost, so `status` cannot compare it.
             if any(f"--node {path.parent.name}`" in remedy for remedy in remedies):
                 continue  # One warning stands for all files of a gone node.
+            if (path.parent.name, path.name) in withdrawn:
+                continue  # `withdraw` deletes no delivery, and a successor may publish the same file.
             found = labels_in(path)
             for label in sorted(found & seen)[:1]:
                 yield Finding("games delivered twice", machine.name, label.split(":")[1], label)

@@ -217,6 +217,8 @@ class Outcome:
             if held[-1].life.undoable:
                 versions = max(versions, 2)
             roots = {one.root for one in held if not one.life.offloaded}
+            # A holder keeps what it has served from its history for ten minutes, which outlast the story.
+            roots -= {record.root for record in ledger.signed[key] if "rollback_of" in record.metadata}
             if not KINDS[key.kind].live and len(roots) > versions:
                 yield Violation("space_returns", "more versions stay than `versions` keeps", what)
             # Of a database, `versions` keeps that many superseded versions and that many predecessors.
