@@ -422,7 +422,9 @@ class Authorship:
             )
         is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
-        draft = draft if known is None else following(known, draft, self._catalog.unlisted(known))
+        if known is not None:
+            by_mirror = self._catalog.has_ended_with_history(known)
+            draft = following(known, draft, self._catalog.unlisted(known), is_ended_by_mirror=by_mirror)
         if known is not None and not KINDS[key.kind].live:
             is_earlier = self._flags.was_replaced(key, draft.root)
             started = self._wall(self._started)

@@ -32,12 +32,16 @@ def with_offload_mark(draft: Draft) -> Draft:
     return replace(draft, life=draft.life._replace(offloaded=False, has_offloaded_games=True))
 
 
-def following(known: Record, draft: Draft, unlisted: Unlisted) -> Draft:
-    """Complete a draft with what it inherits from our newest record, which may be newer than the draft."""
+def following(known: Record, draft: Draft, unlisted: Unlisted, *, is_ended_by_mirror: bool = False) -> Draft:
+    """Complete a draft with what it inherits from our newest record, which may be newer than the draft.
+
+    `is_ended_by_mirror` matters if that was another trainer's mirror, which leaves no trace in `known`.
+    """
     # A renamed file's old name is withdrawn, but keeps its history.
     is_old_name = known.withdrawn and known.life.renamed
     has_ended = unlisted in (Unlisted.WITHDRAWN, Unlisted.EXPIRED) and not is_old_name
     life = _with_history(known, draft.life, has_ended)._replace(
+        history_from=draft.life.history_from and _history_from(known, has_ended and not is_ended_by_mirror),
         deleted_games=known.life.deleted_games + draft.deletion.games,
         deleted_since=max(known.life.deleted_since, draft.deletion.since),
     )
@@ -60,7 +64,6 @@ def _with_history(known: Record, life: Life, has_ended: bool) -> Life:
     before = known.life
     life = life._replace(
         since=known.sequence if has_ended else before.since,
-        history_from=_history_from(known, has_ended) if life.history_from else 0,
         resumed_from=before.resumed_from,
         resumed_at=before.resumed_at,
         earlier_runs=before.earlier_runs,
