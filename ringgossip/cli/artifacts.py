@@ -429,7 +429,8 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
     if bucket_problem:
         remedy = f"fix {bucket_problem}"
     advice = (
-        f"{state}. Start a lasting node that wants them, raise --deadline, or {remedy}. "
+        f"{state}. Drain again once a lasting node that wants them is alive and has room, or {remedy}. "
+        "If the time ran out while they were being copied, raise --deadline. "
         "Nodes that have drained do not count until they restart."
     )
     if "models" in only_here:
