@@ -316,6 +316,18 @@ class Commits:
             return True
         return name in self._only_here and not (self.is_copied(record) or self._query.is_pulled(record.root))
 
+    def may_release_copy(self, record: Record) -> bool:
+        """Return whether the user's file can serve a version in place of the commit's copy.
+
+        A job deletes a step when it saves the next. If the only other holder is a rank that is lost in that
+        save, the job must resume from our copy. So the last two steps of several machines keep theirs.
+        """
+        if not self.is_copied(record):
+            return False
+        if (step := self.joint_step(record)) is None:
+            return True
+        return sum(other.time > step.time for other in self._query.steps.like(step.folder).values()) >= 2
+
     def joint_step(self, record: Record) -> Step | None:
         """Return the step of several machines that a file is in."""
         step = self._query.steps.of(record)

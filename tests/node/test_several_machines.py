@@ -254,3 +254,31 @@ async def test_steps_that_follow_each_other_quickly_leave_at_once(start: Start, 
     await c.peer.wait_for_all("models")
     await job.save(11, a, c, rest=4.5)  # less than the settle time
     assert {*job.files(11, 0, 1)} <= {*models(a)}
+
+
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("has_link", [False, True])
+def test_last_of_two_machines_gets_the_whole_step_and_its_link_back(tmp_path, commits, has_link):
+    trainer = MIRROR | {"share": [MIRROR["share"][0] | {"commits": commits}]}
+
+    @on(a=trainer, b=trainer)
+    async def story(start: Start, a, b) -> None:
+        job, link = Job(), a.work / "models/LATEST"
+        for step, machines in (1, (a, b)), (2, (a, b)), (3, (a,)):
+            if b not in machines:
+                await b.stop()
+            await job.save(step, *machines, rest=0)
+            if has_link:
+                link.unlink(missing_ok=True)
+                link.symlink_to(f"step-{step}")
+            for machine in machines if commits else ():
+                await machine.peer.commit(machine.work / "models")
+            await trio.sleep(25)
+        await a.stop()
+        await start(a)
+        await a.peer.wait_for_all("models", set_aside=True)
+        assert [name for name in models(a) if "LATEST" not in name] == job.files(2, 0, 1)
+        if has_link:
+            assert str(link.readlink()) == "step-2"
+
+    story(tmp_path)

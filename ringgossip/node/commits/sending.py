@@ -225,7 +225,7 @@ class Sender:
                 if file.copy in signed and not (file.is_growing or file.link_to)
                 else None
             )
-            if record is not None and commits.is_copied(record):
+            if record is not None and commits.may_release_copy(record):
                 source = (self._share.folder / name).absolute()
                 jobs.append(
                     partial(store.move_source, record, self.copies.folder / file.copy, source, file.signature)

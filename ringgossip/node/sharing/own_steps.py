@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from ringgossip.content.named_paths import IS_SYMLINK, named_path
 from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Life, Record
@@ -180,10 +181,14 @@ class OwnSteps:
         broken = broken_step_of(later, point, self._query.steps)
         call = self._engine.pools.index.call
         try:
-            content = earlier_pointer(await call(path.read_bytes), later, broken, point.step)
+            linked = named_path(later).encode() if IS_SYMLINK in later.metadata else b""
+            content = earlier_pointer(linked or await call(path.read_bytes), later, broken, point.step)
             if content is None:
                 return False
-            await call(partial(_replace, path, content))
+            if linked:
+                await call(partial(_relink, path, self._mirrors[0].share.folder / content.decode()))
+            else:
+                await call(partial(_replace, path, content))
         except FileNotFoundError:
             return False
         except OSError as error:
@@ -196,6 +201,12 @@ def _replace(path: Path, content: bytes) -> None:
     """Blocks. A scan that found the file deleted would count its new content as part of the broken save."""
     set_aside(path)
     path.write_bytes(content)
+
+
+def _relink(path: Path, target: Path) -> None:
+    """Like `_replace`, for a symlink to a step."""
+    set_aside(path)
+    path.symlink_to(os.path.relpath(target, path.parent))
 
 
 def _series(step: str) -> tuple[str, str]:
