@@ -27,6 +27,7 @@ from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.content.saves import MAX_NAMED, MAX_SAVE_FILES, is_committed
 from ringgossip.content.steps import Step
 from ringgossip.folders.endings import Replaced, end_of, is_protected
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 
@@ -129,7 +130,9 @@ class Commits:
             known.add((last.signature.size, last.modified_ns))
         if record is not None and (not is_committed(record) or (last is None and name not in self._seen)):
             known.add((record.size, record.life.modified_ns))
-        if (file.signature.size, file.modified_ns) in known and not self.is_deleted(name):
+        is_known = (file.signature.size, file.modified_ns) in known
+        is_overridden = last is None and record is not None and _was_rolled_back(file, record)
+        if (is_known or is_overridden) and not self.is_deleted(name):
             self.committed[name] = file
 
     def _differs(self, name: str, file: FileState) -> bool:
@@ -382,6 +385,13 @@ class Commits:
         ours = filter(None, map(self._record, commit.files))
         later = (record for record in ours if record.life.published_at > commit.made_at)
         return any(record.life.modified_ns > commit.files[record.name].modified_ns for record in later)
+
+
+def _was_rolled_back(file: FileState, record: Record) -> bool:
+    """The user rolls a bad model back, and then turns commits on. The first one must not send it again."""
+    return (
+        is_rollback(record) and max(file.signature.ctime, file.modified_ns) < 10**6 * record.life.published_at
+    )
 
 
 def _read_files(rows: Mapping[str, Iterable[Any]]) -> dict[str, FileState]:

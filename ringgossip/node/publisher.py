@@ -269,7 +269,7 @@ class Publisher:
             )
         if not self._is_listed(key.kind, key.name):  # Only a new or revived name can introduce a conflict.
             held.enter_context(self._names.claim(what.kind, what.name, ending))
-        if what.reading.link_to and not core.query.all_members_take_symlinks():
+        if what.reading.link_to and not (what.is_committed or core.query.all_members_take_symlinks()):
             reason = "it links to a step of several machines, which needs 0.8.0 on all members: upgrade them"
             raise Postponed(f"{what.source} was not published: {reason}", reason)
         before = core.query.visible(key)

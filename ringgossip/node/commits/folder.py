@@ -217,10 +217,22 @@ class CommittedFolder:
     async def _changes(self, scope: str) -> tuple[Listing, Commit]:
         await self._restored.wait()
         share = self.share
-        whole = {record.name for record in self._query.listed(share.kind) if record.is_folder}
-        has_links = share.kind == "models" and self._query.all_members_take_symlinks()
+        listed = list(self._query.listed(share.kind))
+        whole = {record.name for record in listed if record.is_folder}
+        single = {record.name for record in listed if not record.is_folder}
+        all_take_links = self._query.all_members_take_symlinks()
+
+        def is_sent_as_link(name: str) -> bool:
+            """A listed name keeps its form: a reader with 0.7.0 stalls if `last` becomes `last/`."""
+            return share.kind == "models" and f"{name}/" not in whole and (all_take_links or name in single)
+
         scan = partial(
-            list_scope, share, scope, whole=whole, has_links=has_links, is_delivered=self._deliveries.knows
+            list_scope,
+            share,
+            scope,
+            whole=whole,
+            is_sent_as_link=is_sent_as_link,
+            is_delivered=self._deliveries.knows,
         )
         async with self._scanning:
             listing = await self._scanners.call(scan)

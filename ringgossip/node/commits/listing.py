@@ -39,12 +39,12 @@ def list_scope(
     scope: str,
     *,
     whole: Container[str],
-    has_links: bool,
+    is_sent_as_link: Callable[[str], bool],
     is_delivered: Callable[[Path], bool],
 ) -> Listing:
     """Scan a scope. Raises `OSError` if the mirror cannot be read.
 
-    The folders in `whole` stay one version each. Without `has_links`, a symlink to a folder is a copy of it.
+    The folders in `whole` stay one version each. A symlink to a folder is sent as a link, or as a copy.
     """
     folders: list[str] = []
     skipped: dict[str, str] = {}
@@ -68,7 +68,7 @@ def list_scope(
         try:
             if why := check_artifact_name(path):
                 listing.skipped[path] = why
-            elif path in links and has_links:
+            elif path in links and is_sent_as_link(path):
                 _add_link(share, listing, path)
             elif path in links and (KINDS[share.kind].live or share.exclude):
                 listing.skipped[path] = LINKED_FOLDER  # A copy would contain the excluded files.

@@ -14,9 +14,9 @@ from typing import Final
 
 import trio
 
-from ringgossip.content.named_paths import IS_SYMLINK, named_path
+from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import numbers, pattern_of
-from ringgossip.content.pointers import MAX_POINTER_BYTES
+from ringgossip.content.pointers import IS_SYMLINK, MAX_POINTER_BYTES
 from ringgossip.content.record import Life, Record
 from ringgossip.content.steps import KIND, Step, numbered_folders
 from ringgossip.errors import OperationFailed, TimedOut

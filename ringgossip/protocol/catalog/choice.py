@@ -274,7 +274,9 @@ class Choice:
             return None
         if local is None or slot.origin:
             return local
-        later = (rival for rival in self._in_play(slot) if rival.key != local.key and is_older(local, rival))
+        # Only one name's stamps are comparable: the end of the file `best` must not hide the folder `best/`.
+        rivals = self._catalog.rivals(local.kind, local.name)
+        later = (rival for rival in rivals if rival.key != local.key and is_older(local, rival))
         if _is_prefix(local, delivered) or any(map(self._catalog.hides_older, later)):
             return None  # Its author has published again, but that version is still on its way.
         return local
