@@ -13,7 +13,7 @@ events   A rolling upgrade, a reboot of that trainer, a mistaken `rm`, and two p
 
 It fails unless both trainers get every game, every model loads everywhere, and the deleted one comes back. It
 lists each lag over 10 s, and after the upgrade began, each new copy of a database and each burst of games,
-which would show a database that is sent again. Needs root, MooseFS, torch and 65 GB of disk.
+which would show a database that is sent again. Needs root, MooseFS, torch and 75 GB of disk.
 
     python benchmarks/rehearsal.py --released OLD/bin/python
     python benchmarks/rehearsal.py --quick      a hundredth of the sizes, for two minutes: a self-check
