@@ -29,6 +29,7 @@ class CostChecks:
         # For two peers that could not reach each other: when that began, and when it was last seen.
         self._apart: dict[tuple[int, int], tuple[float, float]] = {}
         self._arrivals: dict[tuple[int, str], list[tuple[int, float]]] = {}  # (sequence, time), in order
+        self._checked_at = 0.0  # An absence may have begun right after the last check.
         world.checks.watch_event(ArtifactCompleted, self._arrived)
         if "no_needless_copy" in always:
             world.checks.watch(Reserve, lambda node, effect: self._begins(node, effect.record))
@@ -43,7 +44,11 @@ class CostChecks:
                 if not self._can_reach(observer, other):
                     since, last = self._apart.get((observer.index, other.index), (world.now, -inf))
                     is_new = world.now > last + _REJOINING
-                    self._apart[observer.index, other.index] = world.now if is_new else since, world.now
+                    self._apart[observer.index, other.index] = (
+                        self._checked_at if is_new else since,
+                        world.now,
+                    )
+        self._checked_at = world.now
 
     def _can_reach(self, observer: Node, other: Node) -> bool:
         is_up = other.running and not other.paused and not observer.paused
