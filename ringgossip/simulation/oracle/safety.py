@@ -274,7 +274,7 @@ class Oracle:
             for machine, one in self._elsewhere(name, ledger.now - began)
             if (machine.running or machine.name in running) and machine.name not in self._released
         ]
-        # `keep:` drops history unasked, so a drain cannot tell whether that is just before its end, or after.
+        # `keep:` may drop history right after a drain, so a drop during the drain is no fault either.
         beyond_keep = {record for record, at in self._beyond_keep_at.items() if at >= began}
         self._released.setdefault(name, ledger.now)
         for record in (one for one in here.held if one in held or one.origin == name):
