@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cluster import free_port
 from waiting import TIMEOUT
 
 
@@ -65,11 +66,13 @@ def browsing(profile: Path) -> Iterator[Browser]:
     driver = shutil.which("chromedriver")
     if driver is None:
         pytest.skip("needs Debian's chromium and chromium-driver, which .ci/run installs")
-    process = subprocess.Popen([driver, "--port=0"], stdout=subprocess.PIPE, text=True)
+    # With port 0, the driver takes a free IPv6 port, and fails if a connection has that IPv4 port.
+    port = free_port("127.0.0.1")
+    process = subprocess.Popen([driver, f"--port={port}"], stdout=subprocess.PIPE, text=True)
     try:
         assert process.stdout is not None
-        line = next(line for line in process.stdout if "on port" in line and "success" in line)
-        browser = Browser(int(line.rstrip(".\n").rpartition(" ")[2]), profile)
+        assert any("started successfully" in line for line in process.stdout), "chromedriver has exited"
+        browser = Browser(port, profile)
         try:
             yield browser
         finally:
