@@ -180,6 +180,8 @@ def _put_on_volumes(story: Data, random: Random) -> None:
             peer["volume"] = True
             if random.random() < 0.5:
                 peer["disk"] = peer.get("disk", {}) | {"size_bytes": 128 * 2**20}
+                if peer.get("collect"):  # By default a collector leaves more free than this volume has.
+                    peer["collect"] = {"enabled": True, "min_free_bytes": 2**20}
 
 
 def _draw(seed: int) -> Data:

@@ -397,13 +397,15 @@ class Steps:
         for node, stopped_at in self._history.stopped_at.items():
             listed = peer.artifacts(origin=node)
             is_spared = any(found.kind == "models" or found.text in machine.pinned for found in listed)
+            sources = {found.metadata.get(SOURCE_ORIGIN, node) for found in listed} - {node}
+            has_games_of_others = any(peer.artifacts("games", origin=source) for source in sources)
             gone_for = trio.current_time() - stopped_at
             watched_for = min(gone_for, trio.current_time() - machine.started_at)
             is_due = bool(listed) and not is_spared and watched_for > keys["seconds"] + _ABSENCE_NOTICED
             for fault, is_found in (
                 ("retired too early", node in orders and gone_for < keys["seconds"]),
                 ("retired with a model or a pin", node in orders and is_spared),
-                ("gone node is not retired", node not in orders and is_due),
+                ("gone node is not retired", node not in orders and is_due and not has_games_of_others),
             ):
                 self._history.findings += [Finding(fault, machine.name, node)] * is_found
         for node, order in orders.items():
