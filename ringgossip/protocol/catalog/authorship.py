@@ -52,7 +52,9 @@ from ringgossip.protocol.catalog.drafts import (
     following,
     has_gone_back,
     is_clearly_later,
+    is_found_again,
     is_leftover,
+    restating,
     with_epoch,
     with_offload_mark,
 )
@@ -324,6 +326,8 @@ class Authorship:
             noted = self._flags.overtake(key, draft.root) if has_gone_back(draft, known) else []
             return [*noted, Published(draft.ticket, known, unchanged=True, leftover=True)]
         if draft.forced or not self._same(known, draft):
+            if is_found_again(known, draft) and not (KINDS[key.kind].live or self._catalog.unlisted(known)):
+                draft = restating(known, draft)
             return self._write(key, draft, known, queue)
         is_offload = draft.life.offloaded or requested.life.has_offloaded_games
         if is_offload and not draft.amends and known.root == draft.root:
@@ -344,7 +348,8 @@ class Authorship:
         self.note_going_back(record)
         self._catalog.recall(key.hash)  # Writing this record deletes the archived one from the index.
         is_version = not (draft.amends or draft.withdrawn)
-        if is_version and self._blind is not None and not KINDS[key.kind].live:
+        has_new_stamp = is_version and draft.stamp is None
+        if has_new_stamp and self._blind is not None and not KINDS[key.kind].live:
             self._blind[key] = None
         out = self._note_dropped(record, draft.life)
         if not is_version and known is not None and known.store != self._store:

@@ -178,6 +178,29 @@ def is_leftover(life: Life, rival: Record) -> bool:
     return not theirs.published_at or life.modified_ns // 10**6 < theirs.published_at
 
 
+def is_found_again(known: Record, draft: Draft) -> bool:
+    """Return whether a draft is the file of our newest version, which the first scan has found unchanged."""
+    is_only_found = draft.life.preexisting and not (draft.revive or draft.amends or draft.forced)
+    is_equal = known.root == draft.root and known.metadata == dict(draft.metadata)
+    return is_only_found and is_equal and known.life.published_at > 0 and not draft.life.partners
+
+
+def restating(known: Record, draft: Draft) -> Draft:
+    """Return a draft that signs a publication again, with its times, its rank and its save.
+
+    A trainer loses its data folder, and keeps its checkpoints. They are no new saves: each must still name
+    its partners, which readers compare by time, and must neither pass nor fall behind another trainer's.
+    """
+    before = known.life
+    life = draft.life._replace(
+        published_at=before.published_at,
+        modified_ns=before.modified_ns,
+        position=before.position or draft.life.position,
+        partners=before.partners,
+    )
+    return replace(draft, life=life, stamp=known.stamp, is_undated=False)
+
+
 def has_gone_back(draft: Draft, known: Record) -> bool:
     """Return whether a finished file is older than the one from which we made our newest version."""
     if known.withdrawn or KINDS[known.kind].live or is_rollback(known):
