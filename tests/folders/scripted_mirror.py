@@ -106,9 +106,10 @@ class ScriptedMirror:
         partners = pack_save([SavedFile(name, b"root", _SIZE) for name in names])
         for name in names:
             seen = self._settling.seen[name]
-            seen.tried_at, seen.tried, seen.is_cut = self._now, seen.signature, name in self._cut
+            seen.tried_at, seen.is_cut = self._now, name in self._cut
             if seen.is_cut:
-                seen.done, self._settling.refused[name] = seen.signature, "it is cut"
+                seen.done = seen.signature
+                self._settling.refuse(name, seen.signature, "it is cut")
             elif is_whole:
                 seen.done = seen.signature
                 self._settling.refused.pop(name, None)

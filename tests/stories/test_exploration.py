@@ -4,6 +4,7 @@ import pytest
 from lifecycle_bugs import BUGS
 from lifecycle_stories import play, short
 
+from ringgossip.content.saves import partners_of
 from ringgossip.protocol.peer import dispatch
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.simulation.explore.drawing import draw
@@ -466,3 +467,51 @@ def test_lone_new_node_delivers_a_model_whose_rival_has_outlived_its_lifetime() 
           - replace: {{peers: c, at: 60}}
     """)
     assert [record.origin for record in ending.chores("c").delivered.values()] == ["a"]
+
+
+def test_save_stays_one_after_its_author_has_lost_its_data_folder() -> None:
+    ending = play("""
+        peers:
+          - {name: a, share: [{kind: models, mirror: true}]}
+          - {name: b, want: [models], deliver: [{kind: models}]}
+        safety: 110
+        workload:
+          - checkpoints: {by: a, files: ['step-{n}/model', 'step-{n}/state'], size: 4 KiB, saves: 1, at: 5}
+          - replace: {peers: a, seconds: 1, keep_files: true, at: 24}
+          - replace: {peers: b, seconds: 1, at: 90}
+    """)
+    partners = {record.name: [*partners_of(record)] for record in ending.chores("b").delivered.values()}
+    assert partners == {"step-1/model": ["step-1/state"], "step-1/state": ["step-1/model"]}
+
+
+def test_later_model_still_counts_after_its_author_has_lost_its_data_folder() -> None:
+    ending = play("""
+        peers:
+          - {name: a, share: [{kind: models}]}
+          - {name: b, share: [{kind: models}]}
+          - {name: c, want: [models], deliver: [{kind: models}]}
+        safety: 110
+        workload:
+          - save: {by: b, name: best.pth, size: 4 KiB, at: 20.2}
+          - save: {by: a, name: best.pth, size: 4 KiB, at: 20.4}
+          - publish: {by: b, name: best.pth, size: 4 KiB, at: 20.6}
+          - replace: {peers: a, seconds: 1, keep_files: true, at: 50}
+    """)
+    assert [record.origin for record in ending.chores("c").delivered.values()] == ["a"]
+
+
+def test_file_that_was_cut_and_is_written_again_leaves_with_its_save() -> None:
+    ending = play("""
+        peers:
+          - {name: a, share: [{kind: models, mirror: true}]}
+          - {name: b, want: [models], deliver: [{kind: models}]}
+        safety: 110
+        workload:
+          - checkpoints:
+              {by: a, files: ['r0_{n}', 'r1_{n}', 'r2_{n}'], size: 64 KiB, saves: 4,
+               every: 2, writing: 0.6, at: 7.22}
+          - kill: {by: a, seconds: 8, at: 12.19}
+          - kill: {by: a, at: 28.33}
+    """)
+    [rewritten] = (record for record in ending.chores("b").delivered.values() if record.name == "r1_2")
+    assert {"r0_2", "r2_2"} <= partners_of(rewritten).keys()

@@ -43,7 +43,7 @@ class Unsent:
     def was_refused(self, name: str) -> bool:
         """A file that waits for a name, a right or a token is retried on its own, and holds nothing up."""
         seen = self._settling.seen[name]
-        return name in self._settling.refused and seen.tried == seen.signature
+        return name in self._settling.refused and seen.refused == seen.signature
 
     def is_cut(self, name: str) -> bool:
         """Return whether a file has failed its check as it is, or a folder is unfinished."""

@@ -60,7 +60,7 @@ class Seen:
     unsettled_since: float = math.inf  # the first scan that found it unfinished, since it was last finished
     done: Signature | None = None  # its signature when it was published or refused
     tried_at: float = -math.inf  # when the last completed attempt to publish it began
-    tried: Signature | None = None  # the state that this attempt was for
+    refused: Signature | None = None  # the state that was last refused
     done_at: float = -math.inf  # when the last attempt began that set `done`
     busy: bool = False
     not_before: float = 0.0
@@ -201,6 +201,10 @@ class Settling:
     def never_settles(self, name: str) -> bool:
         """Return whether a file has kept changing for so long that `status` reports it."""
         return name in self._unsettled
+
+    def refuse(self, name: str, signature: Signature, reason: str) -> None:
+        """Note why this state of a file was not published."""
+        self.refused[name], self.seen[name].refused = reason, signature
 
     def why_withheld(self, name: str) -> str:
         """Return why a file is not published as it is now; empty if it is, or may yet be."""

@@ -223,7 +223,7 @@ class Attempts:
         if isinstance(outcome, PassNotDue):
             seen.busy = False
             return  # Nothing was tried, so a flush still has its attempt.
-        seen.tried_at, seen.tried, seen.content = started, signature, None
+        seen.tried_at, seen.content = started, None
         if signature.size == 0:
             self.settling.note_empty(name, started)
         seen.is_stump = isinstance(outcome, Stump)
@@ -262,10 +262,11 @@ class Attempts:
             now = trio.current_time()
             seen.not_before = now + max(_RETRY_SECONDS, now - started)
         except PathTaken as error:
-            self.settling.refused[name], seen.waited = str(error), True
+            self.settling.refuse(name, signature, str(error))
+            seen.waited = True
             seen.not_before = trio.current_time() + _RETRY_SECONDS
         except Postponed as error:
-            self.settling.refused[name] = error.reason
+            self.settling.refuse(name, signature, error.reason)
             seen.not_before = trio.current_time() + _RETRY_SECONDS
         except (StoreError, TimedOut) as error:
             self.emit(StorageTrouble(f"{self.share.folder / name} is not published yet: {error}"))
@@ -274,7 +275,8 @@ class Attempts:
             # The file is corrupt or unsafe, or its name is taken: retry only when it changes.
             path = f"{self.share.folder / name} "
             text = str(error)
-            self.settling.refused[name] = f"it {text.removeprefix(path)}" if text.startswith(path) else text
+            reason = f"it {text.removeprefix(path)}" if text.startswith(path) else text
+            self.settling.refuse(name, signature, reason)
             if seen.preexisting and self.records is not None:
                 self.records.refused_at_start(name)
             seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES

@@ -64,9 +64,10 @@ class MirroredSaves:
         cut = [name for name in batch.names if self._file(name).is_cut]
         for name in batch.names:
             seen = settling.seen[name]
-            seen.tried_at, seen.tried, seen.is_cut = now, seen.signature, name in cut
+            seen.tried_at, seen.is_cut = now, name in cut
             if seen.is_cut:
-                settling.refused[name], seen.done, seen.done_at = "it is cut", seen.signature, now
+                settling.refuse(name, seen.signature, "it is cut")
+                seen.done, seen.done_at = seen.signature, now
         if cut:
             return []
         stated = self._statements(batch) if is_save else {}
@@ -106,7 +107,7 @@ class MirroredSaves:
             settling.refused.pop(name, None)
             seen.done, seen.done_at, seen.changed_at = signature, started, started
         else:
-            settling.refused[name] = answer.reason
+            settling.refuse(name, signature, answer.reason)
             if answer.again:
                 seen.not_before = self._clock() + _RETRY_SECONDS
             else:
