@@ -140,9 +140,14 @@ class Outcome:
         return end.withdrawn or not end.expires_at
 
     def _was_revived(self, end: Record) -> bool:
-        """Return whether a user published or pinned an artifact, or changed its content, after `end`."""
+        """Return whether a user published or pinned an artifact, or changed its content, after `end`.
+
+        By the manual, games also return if a new data folder has signed them without knowing their end.
+        """
         causes = self._ledger.signed[end.key]
         later = list(causes)[list(causes).index(end) + 1 :]
+        if end.kind == "games" and any(new.store != end.store and new.sequence == 1 for new in later):
+            return True
         return any(one.root != end.root or causes[one] in (Cause.USER, Cause.PIN) for one in later)
 
     def _is_outnumbered(self, here: Machine, record: Record) -> bool:

@@ -5,7 +5,8 @@ The program reports when it has finished a save, which no peer can see. So nothi
 The rules let a peer send less than such a save, and readers then see what the author's disk showed:
 
 - the program is killed between two files, or pauses between them for the settle time;
-- it has got as far as such thinner saves did, and they are what is usual;
+- the peer is suspended in the middle of the save, which to it looks like such a pause;
+- the program has got as far as such thinner saves did, and they are what is usual;
 - no quiet moment has shown yet what is usual, and a minute has passed or the machine drains.
 """
 
@@ -58,6 +59,7 @@ class SaveHistory:
     _is_writing: bool = False
     _changed_at: float = -math.inf
     _has_paused: bool = False  # since then
+    _is_unobserved: bool = False
     _period: int = 0
     _period_began: float = math.inf
     _knows_usual: bool = False  # The running peer has seen a quiet moment after a whole save.
@@ -106,6 +108,12 @@ class SaveHistory:
             self._has_paused = True
             self._breaks_off()
 
+    def note_peer(self, *, is_suspended: bool) -> None:
+        """Note before a write whether the author's peer can see it."""
+        if is_suspended and not self._is_unobserved:
+            self._breaks_off()
+        self._is_unobserved = is_suspended
+
     def note_sent(self, root: bytes, now: float, *, is_draining: bool) -> None:
         """Note that the peer signs a content. In a folder that is never quiet, it may go on its own."""
         is_overdue = is_draining or now >= self._period_began + _LONGEST_WAIT
@@ -122,7 +130,7 @@ class SaveHistory:
     def finished(self) -> None:
         """Note the end of a save."""
         self.whole.append(self._current)
-        self._examples += 1
+        self._examples += not self._is_unobserved
         self._may_leave()
         self._begin_next()
 
