@@ -72,6 +72,7 @@ def test_drain_reports_under_replicated_artifacts(pair: Pair, capsys: Captured) 
     copied = {"artifact": "models/alice/m", "copies": 1, "wanted": 2}
     advice = text_of(answer | {"below": [*answer["below"], copied]}).splitlines()[-1]
     assert "npz" in advice and "`kinds`" in advice and "models" not in advice
+    assert "is alive and has room" in advice and "If the time ran out" in advice
     assert "no copy" not in text_of(answer | {"below": [copied]})
     assert alice.client.status()["sync"]["below_copies"] == 1
     [short] = as_json(capsys, "drain", "--data", boss.data, code=1)["below"]  # Alice is leaving now.

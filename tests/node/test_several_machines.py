@@ -17,6 +17,7 @@ from tests.search.scenarios import MIRROR, MODELS, Start, on, problems, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 READER = {"deliver": [MODELS]}
+COMMITTER = MIRROR | {"share": [MODELS | {"mirror": True, "commits": True}]}
 
 
 class Job:
@@ -259,7 +260,7 @@ async def test_steps_that_follow_each_other_quickly_leave_at_once(start: Start, 
 @pytest.mark.parametrize("commits", [False, True])
 @pytest.mark.parametrize("has_link", [False, True])
 def test_last_of_two_machines_gets_the_whole_step_and_its_link_back(tmp_path, commits, has_link):
-    trainer = MIRROR | {"share": [MIRROR["share"][0] | {"commits": commits}]}
+    trainer = COMMITTER if commits else MIRROR
 
     @on(a=trainer, b=trainer)
     async def story(start: Start, a, b) -> None:
@@ -282,3 +283,16 @@ def test_last_of_two_machines_gets_the_whole_step_and_its_link_back(tmp_path, co
             assert str(link.readlink()) == "step-2"
 
     story(tmp_path)
+
+
+@on(a=COMMITTER, b=COMMITTER)
+async def test_only_the_last_two_steps_keep_the_copies_of_their_commits(start: Start, a, b) -> None:
+    for step in range(1, 6):
+        for rank, machine in enumerate((a, b)):
+            write(machine, f"step-{step}/state_{rank}", f"step {step} of {machine.name}".encode())
+        for machine in a, b:
+            await machine.peer.commit(machine.work / "models")
+        await trio.sleep(25)
+    stored = {path.read_bytes() for path in (a.data / "commits").rglob("*") if path.is_file()}
+    own = {step: (a.work / f"models/step-{step}/state_0").read_bytes() for step in range(1, 6)}
+    assert [step for step, content in own.items() if content in stored] == [4, 5]
