@@ -482,6 +482,7 @@ def test_save_stays_one_after_its_author_has_lost_its_data_folder() -> None:
     """)
     partners = {record.name: [*partners_of(record)] for record in ending.chores("b").delivered.values()}
     assert partners == {"step-1/model": ["step-1/state"], "step-1/state": ["step-1/model"]}
+    assert all(map(ending.node("a").core.query.holds, ending.chores("b").delivered.values()))
 
 
 def test_later_model_still_counts_after_its_author_has_lost_its_data_folder() -> None:

@@ -257,6 +257,11 @@ class Authorship:
         next_ = queue.writing[1] if queue is not None and queue.writing is not None else None
         return next_ is not None and next_.root == record.root and not next_.withdrawn
 
+    def is_amending(self, key: ArtifactKey) -> bool:
+        """Return whether the record that is being written only changes the terms of the version before it."""
+        requested = self._queues[key].requested
+        return requested is not None and requested.amends
+
     def is_signing(self) -> bool:
         """Return whether any record is being written."""
         return bool(self._queues)

@@ -299,20 +299,13 @@ def persisted(m: Machines, record: Record, now: float) -> Out:
     out: Out = []
     if before is not None and before.root != record.root:
         out += m.flags.detach(record.key, 0) + m.flags.forget_overtaken(record.key)
-    if record.withdrawn or (_is_amendment(before, record) and not m.inventory.holds_content(record)):
+    if record.withdrawn or (m.authorship.is_amending(record.key) and not m.inventory.holds_content(record)):
         out += admitted(m, record, before, None, now)  # It has no content to spread.
     else:
         out += _published(m, record, before, now)
     out.append(Published(ticket, record, unchanged=False))
     out += m.authorship.next_after(record.key)
     return out
-
-
-def _is_amendment(before: Record | None, record: Record) -> bool:
-    """Return whether a record only changes the terms of the version before it."""
-    if before is None or before.root != record.root or before.stamp != record.stamp:
-        return False
-    return before.life.published_at in (0, record.life.published_at)  # Leftovers share a stamp.
 
 
 def _published(m: Machines, record: Record, before: Record | None, now: float) -> Out:
