@@ -516,3 +516,17 @@ def test_file_that_was_cut_and_is_written_again_leaves_with_its_save() -> None:
     """)
     [rewritten] = (record for record in ending.chores("b").delivered.values() if record.name == "r1_2")
     assert {"r0_2", "r2_2"} <= partners_of(rewritten).keys()
+
+
+def test_deleted_file_is_not_replaced_by_its_own_partner() -> None:
+    ending = play("""
+        peers: [{name: a, share: [{kind: models, mirror: true}]}, {name: b, want: [models]}]
+        safety: 70
+        workload:
+          - checkpoints:
+              {by: a, files: ['r0_{n}', 'r1_{n}'], size: 4 KiB, saves: 2,
+               every: 7, writing: 0.1, pause: 0.3, keep: 1, at: 12.79}
+          - kill: {by: a, seconds: 20, at: 13.04}
+    """)
+    [end] = (record for record in ending.node("b").disk.records.values() if record.name == "r0_1")
+    assert end.withdrawn and partners_of(end).keys() & {"r0_2", "r1_2"}

@@ -168,4 +168,12 @@ def _matching(gone: list[File], later: Iterable[File]) -> list[Record]:
 
 def _may_replace(new: File, old: Record) -> bool:
     """A folder that is one artifact states the patterns of its files (`content/parts.py`)."""
+    # A program is killed after `rank0`, and saves both ranks again. `rank1` is added later, but is a partner.
+    if new.is_deleted and _have_left_together(new.record, old):
+        return False
     return old.name.startswith(new.home) and not is_thinner(new.record, old)
+
+
+def _have_left_together(record: Record, other: Record) -> bool:
+    is_simultaneous = (record.origin, record.life.published_at) == (other.origin, other.life.published_at)
+    return is_simultaneous and bool(record.life.partners)
