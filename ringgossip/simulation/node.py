@@ -96,8 +96,8 @@ class Node:
     __slots__ = (
         "_booted_at", "_current", "_datagrams_waiting", "_free_at", "_inbox", "_ran", "_wakes", "_woken_at",
         "answers", "awaited", "bodies", "bucket_jobs", "catching", "caught", "clock", "core", "dialect",
-        "disk", "disk_effects", "ended_keys", "events", "home", "index", "kernel", "keys", "name", "paused",
-        "presence", "retired", "service", "shared", "signer", "stopped", "stranger",
+        "disk", "disk_effects", "ended_keys", "events", "home", "index", "is_leaving", "kernel", "keys",
+        "name", "paused", "presence", "retired", "service", "shared", "signer", "stopped", "stranger",
     )  # fmt: skip
 
     def __init__(self, index: int, address: Address, signer: FakeSigner, disk: Disk, shared: Shared) -> None:
@@ -111,6 +111,7 @@ class Node:
         self.core: PeerCore | None = None
         self.presence = Presence.REFUSING
         self.paused = False
+        self.is_leaving = False
         self.stopped: str | None = None  # why the peer asked to be stopped
         self.service = 0.0  # seconds that each input takes
         self.stranger = False
@@ -171,6 +172,7 @@ class Node:
         self.kernel.reboot(self.index, self._alarm)
         self.presence = Presence.RUNNING
         self.paused = False
+        self.is_leaving = False
         self.stopped = None
         self._forget_process()
         self._booted_at = self.kernel.now

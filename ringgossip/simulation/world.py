@@ -324,6 +324,7 @@ class World:
         node = self.nodes[index]
         if node.core is None:
             return
+        node.is_leaving = True
         node.give(VERB, 0, node.core.leave)
 
         def stop() -> None:

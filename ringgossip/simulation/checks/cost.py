@@ -37,9 +37,9 @@ class CostChecks:
     # --- a member that returns in time causes no whole copy ---------------------------------------
 
     def check(self) -> None:
-        """Note which members are absent, as each running peer would see it."""
+        """Note which members are absent, as each peer would see it. One that is down learns it later."""
         world = self._world
-        for observer in running(world):
+        for observer in world.nodes:
             for other in world.nodes:
                 if not self._can_reach(observer, other):
                     since, last = self._apart.get((observer.index, other.index), (world.now, -inf))
@@ -51,7 +51,7 @@ class CostChecks:
         self._checked_at = world.now
 
     def _can_reach(self, observer: Node, other: Node) -> bool:
-        is_up = other.running and not other.paused and not observer.paused
+        is_up = other.running and not (other.paused or other.is_leaving or observer.paused)
         return is_up and self._world.network.reachable(observer.index, other.index)
 
     def _absent_for(self, observer: Node, other: Node) -> float | None:

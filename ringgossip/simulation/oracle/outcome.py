@@ -124,7 +124,7 @@ class Outcome:
                 yield Violation("reports_true", "an artifact that its author pinned is expired", key.text)
             if why:
                 continue
-            if end is not None and newest.sequence > end.sequence and not self._was_revived(end):
+            if end is not None and _has_outlasted(newest, end) and not self._was_revived(end):
                 yield Violation("latest_counts", "an artifact came back after its end", label(newest))
             if here.stores and self._is_ended_in_bucket(newest):
                 yield Violation("latest_counts", "the bucket brought back what had ended", label(newest))
@@ -310,3 +310,9 @@ def _holds_before_amendment(here: Machine, record: Record | None) -> bool:
     return record is not None and any(
         held.key == record.key and publication_of(held) == publication_of(record) for held in here.held
     )
+
+
+def _has_outlasted(record: Record, end: Record) -> bool:
+    """A lone node lists what is overdue, and may amend it. It still ends once a member confirms the time."""
+    has_same_end = not end.withdrawn and 0 < record.expires_at <= end.expires_at
+    return record.sequence > end.sequence and not has_same_end

@@ -133,6 +133,10 @@ class Oracle:
         later = [one for one in (*since_its_first, *alike) if one.key != record.key]
         is_rotated = record.name not in files and any(files.get(one.key.name) == one.root for one in later)
         is_rotated |= is_committed(record)  # Its folder may have changed since. `CommitView` judges that.
+        if record.name not in files and not _step(record.name):
+            # Without a pattern, the save that deleted it replaces it, even if that is deleted in turn.
+            beside = (one for one in later if one.key.name.partition("/")[0] == record.name.partition("/")[0])
+            is_rotated |= any(one.records[0].life.published_at > record.life.published_at for one in beside)
         is_replaced = any(one.receivers.keys() - {record.origin} for one in later)
         was_safe = self.is_calm and is_safe(ledger.version_of[record].receivers, record.origin)
         if record.kind == "models" and not (is_rotated and (is_replaced or not was_safe)):

@@ -26,6 +26,11 @@ _SCAN_SECONDS: Final = 1.0  # A pause that exceeds the settle time by less may n
 _LONGEST_WAIT: Final = 60.0
 
 
+def has_distinct_saves(*, every: float, pause: float) -> bool:
+    """Return whether timing shows where a save ends. If not, the manual promises nothing without commits."""
+    return every >= _SETTLE_SECONDS or pause <= every
+
+
 @dataclass(slots=True, eq=False)
 class Written:
     """One finished content of a file."""
