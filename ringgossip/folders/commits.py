@@ -85,6 +85,7 @@ class Commits:
         self.waiting: list[Commit] = []
         self.sent: dict[str, Sent] = {}  # by scope; the latest is last
         self._seen: set[str] = set()  # in the folder since the start, so their absence is a deletion
+        self._first_scan: Mapping[str, FileState] | None = None  # of the whole folder
         self._only_here: set[str] = set()  # new names since the start that have reached no other machine
 
     def _record(self, name: str) -> Record | None:
@@ -103,6 +104,8 @@ class Commits:
 
     def changes(self, scope: str, found: Mapping[str, FileState]) -> Commit:
         """Take a scan of a scope, and return what differs from the last commits."""
+        if self._first_scan is None and not scope:
+            self._first_scan = dict(found)
         for name, file in found.items():
             self._adopt(name, file)
         self._seen.update(found)
@@ -114,6 +117,7 @@ class Commits:
             name: file
             for name, file in found.items()
             if self._differs(name, file) or (name not in unsigned and self._is_lost(name))
+            if not self.is_leftover(name, file)
         }
         return Commit(scope, changed, {name for name in missing - gone if not self._is_protected(name)})
 
@@ -128,12 +132,35 @@ class Commits:
         known = set()
         if last is not None and name not in self._seen:
             known.add((last.signature.size, last.modified_ns))
-        if record is not None and (not is_committed(record) or (last is None and name not in self._seen)):
+        lacks_note = (last is None and name not in self._seen) or self._is_inherited(name, file)
+        if record is not None and (lacks_note or not is_committed(record)):
             known.add((record.size, record.life.modified_ns))
         is_known = (file.signature.size, file.modified_ns) in known
         is_overridden = last is None and record is not None and _was_rolled_back(file, record)
         if (is_known or is_overridden) and not self.is_deleted(name):
             self.committed[name] = file
+
+    def _is_inherited(self, name: str, file: FileState) -> bool:
+        """Return whether a file is as the first scan found it, and this data folder has never committed it.
+
+        A container comes back with its checkpoints, and without its data folder. The records of those files
+        arrive after the first scan. With a token, they are under the name that this machine had before.
+        """
+        return name not in self.committed and (self._first_scan or {}).get(name) == file
+
+    def is_leftover(self, name: str, file: FileState) -> bool:
+        """Return whether an inherited file has since been rolled back, or replaced by another trainer's."""
+        latest = self._query.latest(self._kind, name) if self._is_inherited(name, file) else None
+        if latest is None or _is_file_of(latest, file):
+            return False
+        versions = filterfalse(self._query.unlisted, self._query.named(self._kind, name))
+        was_sent = any(_is_file_of(record, file) and self.is_copied(record) for record in versions)
+        return was_sent or _was_rolled_back(file, latest)
+
+    def is_sent_already(self, name: str, file: FileState) -> bool:
+        """Return whether an inherited file is the version that counts. The next commit only makes it ours."""
+        latest = self._query.latest(self._kind, name) if self._is_inherited(name, file) else None
+        return latest is not None and _is_file_of(latest, file) and self.is_copied(latest)
 
     def _differs(self, name: str, file: FileState) -> bool:
         last = self.committed.get(name)
@@ -385,6 +412,11 @@ class Commits:
         ours = filter(None, map(self._record, commit.files))
         later = (record for record in ours if record.life.published_at > commit.made_at)
         return any(record.life.modified_ns > commit.files[record.name].modified_ns for record in later)
+
+
+def _is_file_of(record: Record, file: FileState) -> bool:
+    has_size = record.size == file.signature.size or bool(file.link_to)  # A link is made relative.
+    return has_size and record.life.modified_ns == file.modified_ns
 
 
 def _was_rolled_back(file: FileState, record: Record) -> bool:

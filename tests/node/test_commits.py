@@ -364,3 +364,30 @@ async def test_step_of_two_machines_waits_for_both_commits(start, a, b, c):
     delete(b, "s1")
     await commit(b, "s2/rank1", rest=10)
     assert shown(a) == shown(b) == shown(c) and shown(c).keys() == {"s2/rank0", "s2/rank1"}
+
+
+@pytest.mark.parametrize("keeps_name", [True, False])
+def test_lost_data_folder_makes_no_committed_file_new(tmp_path, keeps_name):
+    @on(a=TRAINER, b=PLAYER, rival=TRAINER, heir=TRAINER)
+    async def story(start, a, b, rival, heir):
+        await heir.stop()
+        (a.work / "models/last").symlink_to("../models/step-1")
+        await commit(a, "rolled_back", "replaced", "step-1/plain")
+        await commit(a, "rolled_back")
+        await a.peer.rollback("models", "rolled_back", to=1)
+        await commit(rival, "replaced", rest=10)
+        before = shown(b)
+        await a.stop()
+        successor = a if keeps_name else heir
+        shutil.rmtree(successor.data)
+        (a.work / "models").rename(successor.work / "models")
+        await start(successor)
+        await trio.sleep(20)
+        assert not uncommitted(successor)
+        assert keeps_name or "has a later version" in str(successor.peer.status())
+        await commit(successor, "next", rest=10)
+        assert shown(b) == before | {"next": shown(successor)["next"]}
+        await commit(successor, "rolled_back", "replaced", rest=10)
+        assert shown(b) == shown(successor)
+
+    story(tmp_path)

@@ -40,6 +40,10 @@ def draw_commits(seed: int) -> Data:
         steps.append({"vanish": {"at": at, "by": "a"}})
     if random.random() < 0.5:
         steps.append({"join": {"at": at + 5, "by": "c"}})
+    if random.random() < 0.5 and not any("vanish" in step for step in steps):
+        last = {"by": "a", "sizes": {"model.pt": 2000}, "delete": [], "killed": False}
+        steps.append({"lose_data": {"at": at + 90, "by": "a", "seconds": 1}})
+        steps.append({"commit": last | {"at": at + 90 + random.choice((2, 20))}})
     return {"peers": [trainer, *readers], "workload": steps, "faults": []}
 
 

@@ -35,6 +35,7 @@ _SCAN_INTERVAL: Final = 1.0
 _MAX_SCAN_DUTY: Final = 0.05
 _MAX_PAUSE: Final = 30.0
 _NOT_COMMITTED: Final = "it has changed since the last commit"
+_LEFTOVER: Final = "it is from before the start, and the cluster has a later version; to send it, touch it"
 
 
 class Done(NamedTuple):
@@ -237,6 +238,8 @@ class CommittedFolder:
         async with self._scanning:
             listing = await self._scanners.call(scan)
             commit = self._commits.changes(scope, listing.files)
+        leftovers = (name for name, file in listing.files.items() if self._commits.is_leftover(name, file))
+        listing.skipped.update(dict.fromkeys(leftovers, _LEFTOVER))
         if self._deliveries:
             own = [
                 name
@@ -267,6 +270,11 @@ class CommittedFolder:
         self._skipped.update(
             self, {str(top / name): why for name, why in (listing.skipped | listing.unreadable).items()}
         )
+        changes.files = {
+            name: file
+            for name, file in changes.files.items()
+            if not self._commits.is_sent_already(name, file)
+        }
         versions = filter(None, map(self._commits.listed, changes.files))
         longer = [
             old for old in versions if changes.files[old.name].signature.size > old.size and not old.is_folder
