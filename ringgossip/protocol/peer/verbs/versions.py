@@ -129,10 +129,12 @@ def why_unavailable(m: Machines, slot: Slot, sequence: int) -> str:
         return f"it is {m.catalog.unlisted(newest[0])}"
     numbers = sorted({record.sequence for record, _ in m.choice.available(slot)})
     listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))
+    # Holders do not announce their history, so an empty list does not mean that there is no version.
+    others = f" (available: {listing})" if listing else ""
     if all(record.sequence < sequence for record in newest):
-        return f"it is not published yet (available: {listing or 'none'})"
+        return f"it is not published yet{others}"
     return (
-        f"no living member is known to hold it (available: {listing or 'none'}); "
+        f"no living member is known to hold it{others}; "
         "`ringgossip versions` lists the history, and --keep-versions keeps more"
     )
 
