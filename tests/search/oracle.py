@@ -243,7 +243,7 @@ class Oracle:
         for author in self.living if machine.delivers("models") else ():
             folder = author.work / "models"
             saves = set() if folder / SHARDED in author.programs.unfinished else _saves_in(folder / SHARDED)
-            held = self._held_by_cut_files(author)
+            held = self._held_by_cut_files(author) | self._torn_by_cut_files(author, machine)
             if saves and saves != _saves_in(inbox / SHARDED) and folder / SHARDED / INDEX not in held:
                 yield Finding("not delivered", machine.name, f"the shards of {SHARDED}")
             if _states_in(folder) - _states_in(inbox) and folder / STATE[0] not in held:
@@ -256,6 +256,17 @@ class Oracle:
                 and folder / TAG not in held
             ):
                 yield Finding("not delivered", machine.name, TAG)
+
+    def _torn_by_cut_files(self, author: Machine, reader: Machine) -> set[Path]:
+        """A cut save has overwritten a file before it was sent. The reader must name what waits."""
+        folder = author.work / "models"
+        lost = {folder / found.name for found in author.peer.artifacts("models") if not found.holders}
+        if lost.isdisjoint(self._held_by_cut_files(author)):
+            return set()
+        waiting = {
+            path.parent for path in files_in(folder) if is_reported(reader, Finding("", "", path.name))
+        }
+        return {path for path in files_in(folder) if path.parent in waiting}
 
     def _held_by_cut_files(self, author: Machine) -> set[Path]:
         """A cut file holds back all that is usually saved with it. `status` must name one that is there."""
