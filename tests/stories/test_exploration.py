@@ -530,3 +530,17 @@ def test_deleted_file_is_not_replaced_by_its_own_partner() -> None:
     """)
     [end] = (record for record in ending.node("b").disk.records.values() if record.name == "r0_1")
     assert end.withdrawn and partners_of(end).keys() & {"r0_2", "r1_2"}
+
+
+def test_model_keeps_its_lifetime_after_its_author_has_lost_its_data_folder() -> None:
+    ending = play("""
+        peers:
+          - {name: a, share: [{kind: models}], retention: [{kind: models, seconds: 3600}]}
+          - {name: b, want: [models]}
+        safety: 90
+        workload:
+          - save: {by: a, name: best.pth, size: 4 KiB, at: 5}
+          - change: {peers: a, retention: [{kind: models, seconds: 15}], at: 20}
+          - replace: {peers: a, seconds: 1, keep_files: true, at: 50}
+    """)
+    assert ending.listed("b")

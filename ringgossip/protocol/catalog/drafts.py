@@ -195,6 +195,8 @@ def restating(known: Record, draft: Draft) -> Draft:
     life = draft.life._replace(
         published_at=before.published_at,
         modified_ns=before.modified_ns,
+        lifetime=before.lifetime,  # It counts from `published_at`, so a shorter one may be over already.
+        lifetime_from=before.lifetime_from,
         position=before.position or draft.life.position,
         partners=before.partners,
     )
