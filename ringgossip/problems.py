@@ -58,6 +58,7 @@ CODES: Final = {
     "token_ends": ERROR,
     "plain_text": WARNING,
     "not_published": WARNING,
+    "games_in_doubt": WARNING,
     "save_in_doubt": WARNING,
     "lagging": WARNING,
     "bucket_dropped": WARNING,

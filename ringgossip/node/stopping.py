@@ -105,6 +105,12 @@ class Stopping:
                 f"leaving with the changed last copy of {names_text(changed)}: copy it yourself",
                 "warning",
             )
+        if in_doubt := self._syncing.games_in_doubt():
+            emit(
+                f"{names_text(in_doubt)} left the shared folder, and this disk does not show whether games "
+                "were added just before: if you moved it, keep it",
+                "warning",
+            )
         has_failures = any(
             member.state in (MemberState.SUSPECT, MemberState.DEAD)
             for member in self._monitor.recent_members()

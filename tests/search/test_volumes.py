@@ -57,7 +57,7 @@ async def test_drain_fails_until_a_file_that_cannot_be_followed_is_back(start: S
         await next_tick()
         moved = play(a).rename(a.work / "one.db")
         assert not (await a.peer.drain(30)).complete
-        assert "perhaps with unsent games" in problems(a)["not_published"]
+        assert "perhaps with unsent games" in problems(a)["games_in_doubt"]
 
         moved.rename(path)
         assert (await a.peer.drain(30)).complete
@@ -73,7 +73,7 @@ async def test_new_file_stands_in_for_an_unfollowed_one_only_if_it_continues_it(
         await trio.sleep(15)
         shutil.copy(play(a), a.work / "copy").rename(path)
         await trio.sleep(15)
-        assert "not_published" not in problems(a)
+        assert not {"not_published", "games_in_doubt"} & problems(a).keys()
 
         play(a).rename(a.work / "one.db")
         for _ in range(5):

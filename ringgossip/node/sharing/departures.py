@@ -8,7 +8,8 @@ under a hidden name, and its folder could not be removed.
 
 If the file cannot be read safely, `status` names it, and a drain fails while it is where it was moved to. If
 it was not held, nothing shows what was written after the last scan, or whether the file still exists. Then a
-drain fails until it is back, or a new file of its name continues it.
+drain fails until it is back, or a new file of its name continues it. If all that the scans saw of such a file
+was published, it is only *in doubt*: that is what an ordinary clean-up looks like, so a stop merely warns.
 """
 
 import stat
@@ -75,6 +76,7 @@ class _Departure(NamedTuple):
     readable_at: Path | None = None
     obstacle: str = ""
     is_followed: bool = True
+    is_in_doubt: bool = False  # It was not followed, and its last known state was published.
     version: Record | None = None
 
 
@@ -223,7 +225,8 @@ class Departures:
 
     async def _publish(self, departure: _Departure, file: _File) -> _Departure | None:
         """Return the departure with its obstacle, if there is one."""
-        if self._is_done(departure):
+        is_published = self._is_published(departure)
+        if (is_published and departure.is_followed) or self._is_offloaded(departure):
             return None
         while departure.readable_at is not None:
             obstacle = await self._attempts.publish_departed(departure.name, departure.readable_at)
@@ -234,7 +237,8 @@ class Departures:
             if current.location == departure.location:
                 return departure._replace(obstacle=obstacle)
             departure = current
-        return departure._replace(version=file.version or self._listed(departure.name))
+        version = file.version or self._listed(departure.name)
+        return departure._replace(version=version, is_in_doubt=is_published)
 
     def _listed(self, name: str) -> Record | None:
         return None if self._attempts.records is None else self._attempts.records.listed(name)
@@ -249,19 +253,21 @@ class Departures:
             return False
         return seen.content is not None and descent(gone.version, later) is Descent.CONTINUES
 
-    def _is_done(self, departure: _Departure) -> bool:
-        """Return whether the file's last state needs no attempt."""
+    def _is_published(self, departure: _Departure) -> bool:
+        """Return whether the file's last known state needs no attempt."""
         attempts, state = self._attempts, departure.state
         # If the name has another file now, the last attempt may have read that one.
         seen = None if departure.name in self._found else attempts.settling.seen.get(departure.name)
         published = seen.done if seen is not None and seen.content is not None else None
-        is_known = not state.size or any(map(state.same_file, filter(None, (published, departure.done))))
-        if is_known and departure.is_followed:
-            return True
+        return not state.size or any(map(state.same_file, filter(None, (published, departure.done))))
+
+    def _is_offloaded(self, departure: _Departure) -> bool:
+        """Return whether `offload` has removed the file, which publishes it first."""
         record = self._listed(departure.name)
-        # `offload` publishes a file itself, and then deletes it.
         return (
-            record is not None and record.life.has_offloaded_games and record.life.modified_ns >= state.mtime
+            record is not None
+            and record.life.has_offloaded_games
+            and record.life.modified_ns >= departure.state.mtime
         )
 
     def close(self) -> None:
@@ -272,7 +278,11 @@ class Departures:
     def stranded(self) -> list[Path]:
         """Return the moved files whose last games would be lost with this machine."""
         left = (gone for gone in self._unresolved() if gone.location or not gone.is_followed)
-        return [gone.location or self._folder / gone.name for gone in left]
+        return [gone.location or self._folder / gone.name for gone in left if not gone.is_in_doubt]
+
+    def in_doubt(self) -> list[Path]:
+        """Return the files that may have got more games between the last scan and their departure."""
+        return [self._folder / gone.name for gone in self._unresolved() if gone.is_in_doubt]
 
     def problems(self) -> Iterator[Problem]:
         """Yield a warning for each file that left with changes which could not be published."""
@@ -283,7 +293,7 @@ class Departures:
     def _problem(self, departure: _Departure) -> Problem:
         if not departure.is_followed:
             return problem(
-                "not_published",
+                "games_in_doubt" if departure.is_in_doubt else "not_published",
                 f"{self._folder / departure.name} has left, perhaps with unsent games: {departure.obstacle}",
                 "put it back, or restart the peer to give it up; next time, use `ringgossip offload`",
             )

@@ -130,6 +130,12 @@ class SyncVerbs:
         await self._shares.started.wait()
         await flush_all(self._shares.folders(), trio.current_time() + seconds)
 
+    def games_in_doubt(self) -> list[str]:
+        """Return the files that left their folder unobserved. They fail a drain, but not a stop."""
+        return sorted(
+            str(path) for folder in self._shares.observed() for path in folder.departures.in_doubt()
+        )
+
     async def run_drain(self, seconds: float, is_stop: bool = False, is_brief: bool = False) -> DrainResult:
         """Flush the shared folders during a `PeerCore.drain` with these arguments."""
         await self._shares.started.wait()
@@ -162,6 +168,7 @@ class SyncVerbs:
         changed += [] if is_stop else map(str, self._engine.store.changed_replicas.paths())
         if changed and not is_stop:  # A stop names them with the rest.
             log.warning("%s: the last copy was changed; copy it yourself", names_text(changed))
+        unpublished += [] if is_stop else self.games_in_doubt()
         data, unknown = self._engine.store.data, unindexed_last_copies(self._engine)
         report = replace(
             report, below=(*(Short(name, 0, 0, 1, None, 0.0) for name in unknown), *report.below)
