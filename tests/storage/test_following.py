@@ -9,6 +9,7 @@ import errno
 import mmap
 import os
 import random
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -22,7 +23,7 @@ from ringgossip.content.manifest import changed_chunks
 from ringgossip.folders.sharing.reading import PassNotDue
 from ringgossip.storage.files import inotify
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.snapshots import changes, following, methods, process, source
+from ringgossip.storage.snapshots import changes, following, methods, process, source, tracking
 from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import FullPass, PassVoided
 
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.linux
 
 CHUNK, ROWS = 8192, 400
 CLOSE, DIE = "close", "die"
+READ_ONLY = "read-only"  # a worker
 READ, TRUNCATE = "SELECT count(*) FROM games", "PRAGMA wal_checkpoint(TRUNCATE)"
 FILL = f"""CREATE TABLE games(id INTEGER PRIMARY KEY, body TEXT);
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS})
@@ -41,9 +43,13 @@ for line in sys.stdin:
         database = database and database.close()
     else:
         if database is None:
-            database = sqlite3.connect(sys.argv[1], isolation_level=None, timeout=0)
+            database = sqlite3.connect(sys.argv[1], uri=True, isolation_level=None, timeout=0)
             database.executescript("PRAGMA synchronous=OFF; PRAGMA cache_size=4")
-        database.executescript(line)
+        if line.startswith(".restore "):
+            (backup := sqlite3.connect(line[9:-1])).backup(database)
+            backup.close()
+        else:
+            database.executescript(line)
     print(flush=True)"""
 
 
@@ -82,7 +88,8 @@ class Live:
     def run(self, *steps, worker=0, notice=lambda: True):
         for step in steps:
             if worker not in self.workers:
-                command = [sys.executable, "-S", "-c", WORKER, self.path]
+                uri = self.path.as_uri() + ("?mode=ro" if worker == READ_ONLY else "")
+                command = [sys.executable, "-S", "-c", WORKER, uri]
                 self.workers[worker] = subprocess.Popen(command, stdin=-1, stdout=-1, text=True)
             if step == DIE:
                 with self.workers.pop(worker) as dying:
@@ -97,6 +104,15 @@ class Live:
                 if known.hold is not None:
                     known.hold.step(known.tracker.catch_up)
                 known.catch_up()
+
+    def edited_copy(self, statement):
+        """Return a copy of the main file after a statement, and expect that content from now on."""
+        copy = Path(shutil.copy(self.path, self.copies / "edited.db"))
+        with closing(sqlite3.connect(copy, isolation_level=None)) as database:
+            database.execute(statement)
+            database.backup(self.model)
+        self.states.append(rows(self.model))
+        return copy
 
     def snapshot(self, may_pass=True):
         """Take and verify a snapshot; return the share of the database that was read for it."""
@@ -342,6 +358,38 @@ def test_backup_copied_over_the_database_of_a_killed_writer_is_a_miss(live):
     assert live.snapshot() >= 1
 
 
+BEFORE_CP = {
+    "read-only look": (READ_ONLY, [READ, CLOSE]),
+    "idle connection": (0, [READ]),
+    "truncated WAL": (0, [update(1), TRUNCATE]),
+    "checkpointed WAL": (0, [update(1), "PRAGMA wal_checkpoint"]),
+}
+
+
+@pytest.mark.parametrize("situation", BEFORE_CP)
+def test_edited_copy_that_is_put_back_is_a_miss(live, situation):
+    worker, steps = BEFORE_CP[situation]
+    live.snapshot()
+    live.run(*steps, worker=worker)
+    live.snapshot()
+    shutil.copy(live.edited_copy(update(200)), live.path)
+    assert live.snapshot() >= 1
+
+
+def test_checkpoint_between_the_events_and_the_read_is_no_miss(live, monkeypatch):
+    live.run(update(100))
+    live.snapshot()
+    steps, read_position = [TRUNCATE], tracking.read_position
+
+    def late(index):
+        while steps:
+            live.run(steps.pop(), notice=lambda: False)
+        return read_position(index)
+
+    monkeypatch.setattr(tracking, "read_position", late)
+    assert live.snapshot() < 0.25
+
+
 def test_folder_above_replaced_during_a_pass_is_a_miss(live, tmp_path):
     """No event reports this, because it is not the database's own folder that moves."""
     other = tmp_path / "other" / "live"
@@ -429,4 +477,48 @@ def test_random_writers_give_only_committed_states(live, seed):
             act()
         is_between, live.during = False, [act] * rng.choice((0, 0, 1, 3))
         shares.append(live.snapshot())
+    assert min(shares) < 0.5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", "6"))))
+def test_version_at_rest_is_what_a_fresh_connection_reads(live, seed):
+    rng = random.Random(seed)
+    attention = (0.3, 0.8, 1.0)[seed % 3]
+    wal = Path(f"{live.path}-wal")
+
+    def run(*steps, worker=0):
+        live.run(*steps, worker=worker, notice=lambda: rng.random() < attention)
+
+    def put_back(program, row):
+        if wal.exists() and wal.stat().st_size:
+            run(TRUNCATE)
+        subprocess.run([program, live.edited_copy(update(row)), live.path], check=True)
+        for worker in list(live.workers):  # Their caches are stale now.
+            run(CLOSE, worker=worker)
+
+    def restore(row):
+        run("PRAGMA wal_checkpoint")
+        run(f".restore {live.edited_copy(update(row))}")
+
+    acts = [
+        lambda row: run(update(row)),
+        lambda row: run(update(row), CLOSE),
+        lambda _: run("INSERT INTO games(body) SELECT body FROM games ORDER BY id LIMIT 7"),
+        lambda _: run(f"PRAGMA wal_checkpoint({rng.choice(['PASSIVE', 'RESTART', 'TRUNCATE'])})"),
+        lambda _: run(READ, CLOSE, worker=READ_ONLY),
+        lambda _: run(rng.choice([READ, CLOSE]), worker=rng.choice([0, 1, READ_ONLY])),
+        lambda row: run("VACUUM") if row % 2 else restore(row),
+        lambda row: put_back(rng.choice(["cp", "cp", "mv"]), row),
+    ]
+    shares = []
+    for _ in range(30):
+        for act in rng.choices(acts, k=rng.randint(1, 4)):
+            act(rng.randrange(1, ROWS))
+        shares.append(live.snapshot())
+        # A connection to the database itself would checkpoint it, or leave journals.
+        fresh = shutil.copytree(live.path.parent, live.copies / "fresh")
+        with closing(sqlite3.connect(fresh / live.path.name)) as database:
+            assert [rows(database)] == live.states
+        shutil.rmtree(fresh)
     assert min(shares) < 0.5

@@ -5,12 +5,14 @@ frames then disappear in one of two ways. The last connection deletes the WAL wh
 when it is created, and so can still read it. Or a writer resets the WAL, which begins a new *generation* with
 other salts: that overwrites or truncates it.
 
-Only checkpointed frames disappear, so the order of events shows whether we have seen them all:
+In WAL mode, only a checkpoint writes the database file, and only checkpointed frames disappear. So the order
+of events shows whether the frames that we have seen explain every write:
 
 | since the WAL was last read | verdict |
 |---|---|
-| the database was written without a WAL, or beside one that we could not open | missed |
-| a program opened, wrote and closed the database without touching its journals, as `cp` does | missed |
+| the database was written while its WAL was absent or empty, or beside one that we could not open | missed |
+| it was written, and the `-shm` shows that no checkpoint has run | missed |
+| a program opened, wrote and closed it without touching its journals, as `cp` does | missed |
 | the generation is the same | read on |
 | it is another, and no write of the WAL was followed by a checkpoint and then a reset | read the new one |
 | anything else, and any other generation where events are unavailable | missed |
@@ -31,7 +33,8 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip.storage.snapshots.file_events import FileEvent, Watch, file_events
-from ringgossip.storage.snapshots.wal import Frame, Generation, Position, read_position
+from ringgossip.storage.snapshots.locks import CHECKPOINTER, lock_owner
+from ringgossip.storage.snapshots.wal import Frame, Generation, Position, read_position, read_progress
 
 # Sequences of `FileEvent`. The event of a reset may still be on its way after the first.
 _CHECKPOINTED: Final = re.compile("^[^W]*W[^D]*D")
@@ -61,6 +64,8 @@ class _Wal:
     fd: int | None = None  # None until it is caught
     salts: bytes = b""  # of the generation that was read last; empty for an empty file
     committed: Position | None = None  # in that generation; later frames may be rolled back and overwritten
+    is_empty: bool = False  # It had no frame when it was last read, or it is new.
+    checkpointed: int | None = None  # frames, before any of the `events`; None if unknown
     events: str = ""  # since it was last read
 
     def close(self) -> None:
@@ -232,18 +237,21 @@ class WalTracker:
         if not self._last_events.endswith(event):
             self._last_events = self._last_events[-2:] + event
             if self._last_events == _COPIED_OVER:
-                self.copied_over = True
-                self.miss()
+                self._note_copied_over()
         if event in (FileEvent.WAL_CREATED, FileEvent.WAL_DELETED):
             if self._wal is not None:
                 self._read(self._wal, None, deleted=True)
             self._forget_wal()
             if event is FileEvent.WAL_CREATED:
-                self._wal = _Wal()
+                self._wal = _Wal(is_empty=True)
         elif self._wal is not None:
             self._wal.events += event
         elif event is FileEvent.DATABASE_WRITTEN:
             self.miss()  # It was written without a WAL.
+
+    def _note_copied_over(self) -> None:
+        self.copied_over = True
+        self.miss()
 
     def _forget_wal(self) -> None:
         if self._wal is not None:
@@ -282,22 +290,31 @@ class WalTracker:
                 self.miss()  # There is no next attempt.
             return False
 
-        if not is_same and self._may_have_lost_frames(wal, has_frames=has_frames, deleted=deleted):
+        is_empty = not has_frames and not (known and known.frames)
+        checkpointed = _checkpointed_frames(index, generation)
+        later_events = "" if deleted else self._pending().partition(FileEvent.WAL_DELETED)[0]
+        # These writes may have come before or after what we have just read, which then says nothing of them.
+        is_being_written = FileEvent.DATABASE_WRITTEN in later_events
+        if is_empty and is_being_written:
+            return False
+
+        if _has_unexplained_write(wal, checkpointed if is_same else None):
+            self._note_copied_over()
+        if (is_empty or not is_same) and self._may_have_lost_frames(wal.events + later_events, is_empty):
             self.miss()
         wal.salts = generation.salts
         wal.committed = end or known
+        wal.is_empty = is_empty
+        wal.checkpointed = None if is_being_written else checkpointed
         wal.events = ""
         return True
 
-    def _may_have_lost_frames(self, wal: _Wal, *, has_frames: bool, deleted: bool) -> bool:
-        """Return whether unread frames may have come before a new generation."""
+    def _may_have_lost_frames(self, events: str, is_empty: bool) -> bool:
+        """Return whether unread frames may have come before a new generation, or before an empty WAL."""
         if self._watch is None:
             return True
-        events = wal.events
-        if not deleted:
-            events += self._pending().partition(FileEvent.WAL_DELETED)[0]
         # A frame is written after its generation's header, so the event of that reset is queued by now.
-        risk = _RESET_AFTERWARDS if has_frames or deleted else _CHECKPOINTED
+        risk = _CHECKPOINTED if is_empty else _RESET_AFTERWARDS
         return risk.match(events) is not None
 
     def _note(self, frames: Iterable[Frame]) -> bool:
@@ -307,3 +324,28 @@ class WalTracker:
         if len(pages) > _MAX_FRAMES:
             self.miss()
         return bool(pages)
+
+
+def _checkpointed_frames(index: int | None, generation: Generation) -> int | None:
+    """Return how many frames of this generation are checkpointed; None if unknown, or during a checkpoint."""
+    with suppress(OSError):  # Some network file systems have no locks.
+        if index is not None and lock_owner(index, CHECKPOINTER) is None:
+            progress = read_progress(index)
+            if progress is not None and progress.salts == generation.salts:
+                return progress.checkpointed
+    return None
+
+
+def _has_unexplained_write(wal: _Wal, checkpointed: int | None) -> bool:
+    """Return whether the events since `wal` was last read include a write that cannot be a checkpoint.
+
+    A read-only connection leaves an empty WAL behind, and an idle one keeps a checkpointed WAL. If the user
+    then puts an edited copy back with `cp`, any page may change, and no frame names it.
+
+    `checkpointed` is the current number of checkpointed frames, if the generation is still the same.
+    """
+    before_first_frame = wal.events.partition(FileEvent.WAL_WRITTEN)[0] if wal.is_empty else ""
+    if FileEvent.DATABASE_WRITTEN in before_first_frame:
+        return True
+    has_no_progress = checkpointed is not None and checkpointed == wal.checkpointed
+    return has_no_progress and FileEvent.DATABASE_WRITTEN in wal.events
