@@ -104,7 +104,7 @@ def test_versions_begin_with_the_first_game(author: Author, start: bytes) -> Non
     assert start + read_all(author.store, second) == author.path.read_bytes()
     assert second.metadata == first.metadata | {"games_total": 5, "skipped_bytes": len(start)}
     with pytest.raises(OperationFailed, match="before its first game"):
-        Original(author.path, False).require_content(second)
+        Original(author.path, False, has_connection=lambda _: None).require_content(second)
 
 
 @pytest.mark.linux
@@ -226,10 +226,10 @@ def test_restart_continues_the_epoch(tmp_path: Path) -> None:
 
 def test_offload_refuses_a_file_with_an_unfinished_line(author: Author) -> None:
     author.append(games(2))
-    Original(author.path, True).require_content(author.publish())
+    Original(author.path, True, has_connection=lambda _: None).require_content(author.publish())
     author.append(b'{"half')
     with pytest.raises(OperationFailed, match="unfinished line of 6 bytes"):
-        Original(author.path, True).require_content(author.publish())
+        Original(author.path, True, has_connection=lambda _: None).require_content(author.publish())
 
 
 def test_predecessor_is_redundant_only_as_the_start_of_another_version(tmp_path: Path) -> None:

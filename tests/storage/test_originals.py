@@ -4,6 +4,7 @@ import mmap
 import os
 import sqlite3
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,11 @@ import pytest
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.published import originals
-from ringgossip.storage.published.originals import Original
+from ringgossip.storage.snapshots.helper import SnapshotHelper
 
 pytestmark = pytest.mark.linux
+
+Original = partial(originals.Original, has_connection=lambda _: None)
 
 
 @pytest.fixture
@@ -40,6 +43,45 @@ def test_writer_that_proc_does_not_show_is_found(file: Path, monkeypatch) -> Non
             pytest.skip("this file system has no leases")
         with pytest.raises(OperationFailed, match="a program has"):
             Original(file, False).delete()
+
+
+@pytest.fixture
+def hidden_writers(monkeypatch):
+    monkeypatch.setattr(originals, "_writes", lambda _: False)
+    monkeypatch.setattr(originals, "has_writer", lambda _: None)
+
+
+def test_locks_show_the_hidden_writer_of_a_wal_database(tmp_path, hidden_writers):
+    path = tmp_path / "games.db"
+    with SnapshotHelper() as helper:
+        with closing(sqlite3.connect(path)) as database:
+            database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE games(id)")
+            path.chmod(0o666)
+            with pytest.raises(OperationFailed, match="a program has"):
+                Original(path, True, has_connection=helper.has_connection).delete()
+        Original(path, True, has_connection=helper.has_connection).delete()
+    assert not path.exists()
+
+
+def test_locks_say_nothing_of_an_idle_writer_with_a_rollback_journal(tmp_path):
+    with SnapshotHelper() as helper, closing(sqlite3.connect(tmp_path / "games.db")) as database:
+        database.execute("CREATE TABLE games(id)")
+        assert helper.has_connection(tmp_path / "games.db") is None
+
+
+@pytest.mark.parametrize(("mode", "is_ours"), [(0o666, True), (0o644, False)])
+def test_file_that_another_user_may_be_writing_stays(file, hidden_writers, monkeypatch, mode, is_ours):
+    file.chmod(mode)
+    monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + (not is_ours))
+    with pytest.raises(OperationFailed, match="another user"):
+        Original(file.parents[1], False).delete()
+    assert file.exists()
+
+
+def test_own_file_on_a_volume_is_deleted(file, hidden_writers):
+    file.chmod(0o644)
+    Original(file, False).delete()
+    assert not file.exists()
 
 
 @pytest.mark.parametrize("changed", ["weights", "new"])

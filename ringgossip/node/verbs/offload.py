@@ -16,6 +16,7 @@ from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.published.originals import Original
+from ringgossip.storage.store import Store
 
 
 async def offload(
@@ -36,7 +37,7 @@ async def offload(
     if copies < 1:
         raise UsageError(f"copies must be at least 1, not {copies}: the file would be lost")
     await workers.call(partial(store.snapshots.release, path))
-    original = await workers.call(partial(_original, path, kind, store.data))
+    original = await workers.call(partial(_original, path, kind, store))
     if name is None:
         name = next(iter(await workers.call(partial(store.names_of, kind, path))), path.name)
     key = ArtifactKey(kind, core.name, name.removesuffix("/") + "/" * original.is_folder)
@@ -77,10 +78,10 @@ async def offload(
     return result | {"deleted": True, "sequence": record.sequence, "holders": holders, "warnings": []}
 
 
-def _original(path: Path, kind: str, data: Path) -> Original:
-    resolved = path.resolve()
+def _original(path: Path, kind: str, store: Store) -> Original:
+    resolved, data = path.resolve(), store.data
     if data.is_relative_to(resolved) or (
         resolved.is_relative_to(data) and not resolved.is_relative_to(data / "saved")
     ):
         raise UsageError(f"{path} belongs to the data folder: offload your own files, and use `gc` for these")
-    return Original(path, KINDS[kind].has_games or is_database_file(path))
+    return Original(path, KINDS[kind].has_games or is_database_file(path), store.snapshots.has_connection)

@@ -1,14 +1,23 @@
 """A user's own file or folder that `offload` is to delete: who writes it, and whether it has changed.
 
-Writers are found in two ways. `/proc` names the processes that we may inspect. A read lease (fcntl(2)) is
-refused while anybody has the file open or mapped for writing, also in another container or as another user;
-it needs a local file system and our own file. Writers on other machines show only as a change.
+`/proc` names the writers among the processes that we may inspect. For the others, the first row that applies
+decides:
+
+| situation | evidence |
+|---|---|
+| our own file on a local disk | a read lease (fcntl(2)), which any writer prevents, also in a container |
+| a database in WAL mode | SQLite's lock, which a connection keeps from its first query until it closes |
+| another user owns or may write the file | none, so the file stays |
+| only our user may write it, on a volume | none but `/proc`: a remote writer shows only as a change |
 """
 
 import contextlib
+import grp
 import os
+import pwd
+import shlex
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from ringgossip.content.kinds.jsonl import SKIPPED_BYTES
@@ -16,7 +25,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
+from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, is_database_file
 
 _PROC = Path("/proc")
 
@@ -24,9 +33,13 @@ _PROC = Path("/proc")
 class Original:
     """The state of a file or folder at one moment. Every method blocks."""
 
-    def __init__(self, path: Path, is_database: bool) -> None:
-        """Record the current state; raise `UsageError` if the path cannot be offloaded."""
+    def __init__(self, path: Path, is_database: bool, has_connection: Callable[[Path], bool | None]) -> None:
+        """Record the current state; raise `UsageError` if the path cannot be offloaded.
+
+        `has_connection` is that of `SnapshotHelper`.
+        """
         self.path = path
+        self._has_connection = has_connection
         self._journals = [Path(f"{path}{suffix}") for suffix in JOURNAL_SUFFIXES] if is_database else []
         try:
             self.is_folder = stat.S_ISDIR(path.lstat().st_mode)
@@ -54,15 +67,34 @@ class Original:
         return found
 
     def require_unused(self) -> None:
-        """Raise `OperationFailed` if a program has it open for writing, or if it has changed."""
+        """Raise `OperationFailed` if a program may have it open for writing, or if it has changed."""
         try:
             if writer := _writer(self._files):
                 raise OperationFailed(f"{writer}: close it there, then offload it again")
+            # This comes last: closing a descriptor would drop the POSIX locks of a writer in this process.
+            for path in self._files:
+                self._require_no_hidden_writer(path)
             unchanged = self._scan() == self._files
         except (OSError, UsageError):
             unchanged = False
         if not unchanged:
             raise OperationFailed(f"{self.path} changed meanwhile: offload it again when its writer is done")
+
+    def _require_no_hidden_writer(self, path: Path) -> None:
+        is_open = has_writer(path)
+        if is_open is None and path in self._journals:
+            return  # Its writer also has the database open.
+        if is_open is None and is_database_file(path):
+            is_open = self._has_connection(path)
+        if is_open:
+            raise OperationFailed(f"a program has {path} open: close it there, then offload it again")
+        if is_open is None and _others_may_write(path):
+            quoted = shlex.quote(str(self.path))
+            raise OperationFailed(
+                f"another user may be writing {path}, which this peer cannot see: when its writer has ended, "
+                f"run `chown -R {os.geteuid()} {quoted} && chmod -R go-w {quoted}` and offload it again, "
+                "or publish it with --copies and delete it yourself"
+            )
 
     def require_covered(self, published: Collection[str]) -> None:
         """Raise `OperationFailed` if the folder has a file that is not among the `published` paths."""
@@ -103,7 +135,7 @@ def _walk(folder: Path) -> Iterator[Path]:
 
 
 def _writer(paths: Collection[Path]) -> str:
-    """Describe a process that has one of these files open for writing; return "" if there is none."""
+    """Describe a visible process that has one of these files open for writing; return "" if there is none."""
     if not (_PROC / "self" / "fdinfo").is_dir():
         raise OperationFailed("this system has no /proc, so writers of the file cannot be detected")
     resolved = {str(path.resolve()): path for path in paths}
@@ -115,8 +147,29 @@ def _writer(paths: Collection[Path]) -> str:
                     if path is not None and _writes(process / "fdinfo" / descriptor.name):
                         name = (process / "comm").read_text(errors="replace").strip()
                         return f"process {process.name} ({name}) has {path} open for writing"
-    # Leases come last: closing a descriptor would drop the POSIX locks of a writer in this process.
-    return next((f"a program has {path} open for writing" for path in paths if has_writer(path)), "")
+    return ""
+
+
+def _others_may_write(path: Path) -> bool:
+    """Return whether a user other than ours and root may write this file."""
+    status = path.stat()
+    if status.st_uid != os.geteuid() or status.st_mode & stat.S_IWOTH:
+        return True
+    if not status.st_mode & stat.S_IWGRP:
+        return False
+    with contextlib.suppress(OSError):
+        if "system.posix_acl_access" in os.listxattr(path):
+            return True  # The group's bits then stand for all users that the ACL names.
+    return not _is_private_group(status.st_gid)
+
+
+def _is_private_group(gid: int) -> bool:
+    """Return whether this is our user's own group. Ubuntu gives each user one, and a umask of 002."""
+    with contextlib.suppress(KeyError):
+        user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(gid)
+        # Containers often run other users with the group 0.
+        return gid != 0 and {group.gr_name, *group.gr_mem} == {user.pw_name}
+    return False
 
 
 def _writes(fdinfo: Path) -> bool:

@@ -260,6 +260,11 @@ class SnapshotHelper:
         """Return whether a file of games is JSON Lines. Unlike a read in this process, it drops no lock."""
         return bool(self._ask({"operation": "format", "source": str(source.absolute())}, None)[0]["is_lines"])
 
+    def has_connection(self, source: Path) -> bool | None:
+        """Return whether a program is connected to a database; None if SQLite's locks do not show that."""
+        facts, _ = self._ask({"operation": "connection", "source": str(source.absolute())}, None)
+        return None if facts["is_connected"] is None else bool(facts["is_connected"])
+
     def _holds(self, source: Path) -> bool:
         return source in self.held and os.path.realpath(source) not in map(os.path.realpath, self._released)
 

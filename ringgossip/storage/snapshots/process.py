@@ -8,6 +8,7 @@ The process exits when stdin closes or its parent changes, even in the middle of
 a killed peer. It leaves no locks behind; the store cleans up any unfinished destination file.
 """
 
+import fcntl
 import json
 import os
 import re
@@ -45,6 +46,7 @@ from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
 from ringgossip.storage.snapshots.following import Followed, follow, followed, forget, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
+from ringgossip.storage.snapshots.locks import SHARED, lock_owner
 from ringgossip.storage.snapshots.roster import Run, Summary, summarise
 from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
@@ -330,6 +332,18 @@ def find_format(source: str) -> Answer:
     return {"is_lines": is_lines(Path(source))}, b""
 
 
+def find_connection(source: str) -> Answer:
+    """Return whether a program is connected to a database, or None if that is unknown.
+
+    In WAL mode a connection locks the file until it closes; with a rollback journal, only in a transaction.
+    """
+    with suppress(OSError), Path(source).open("rb", buffering=0) as file:
+        is_locked = lock_owner(file.fileno(), SHARED, fcntl.F_WRLCK) is not None
+        if is_locked or is_in_wal_mode(Path(source)):
+            return {"is_connected": is_locked}, b""
+    return {"is_connected": None}, b""
+
+
 def sample_copy(source: str) -> Answer:
     """Return a sample of the games in one of our own full copies."""
     with _open(Path(source)) as database:
@@ -359,6 +373,7 @@ OPERATIONS: dict[str, Callable[..., Answer]] = {
     "forget": stop_following,
     "fingerprint": take_fingerprint,
     "format": find_format,
+    "connection": find_connection,
     "sample": sample_copy,
     "examine": examine_copy,
     "release": release_hold,
