@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from ringgossip._base.result_types import register_with_yaml
 from ringgossip.api.connection import SILENCE, Broken, Connection
 from ringgossip.api.declaring import Call, Parts
+from ringgossip.api.event_messages import events_in
 from ringgossip.api.verbs import Verbs
 from ringgossip.errors import PeerGone, TimedOut, UsageError
 from ringgossip.identity import Address
@@ -231,9 +232,7 @@ class Listener:
                 raise StopIteration
             if "error" in message:
                 raise unpack_error(message["error"])
-            self._waiting = [
-                event for event in map(unpack_event, message.get("part", ())) if event is not None
-            ]
+            self._waiting = events_in(message)
         return self._waiting.pop(0)
 
     def fill(self) -> None:
@@ -263,18 +262,3 @@ class Listener:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-def unpack_event(packed: Mapping[str, Any]) -> "Event | None":
-    """Decode an event; return None for an unknown event from a newer release."""
-    from ringgossip import events
-
-    kind = getattr(events, str(packed.get("event")), None)
-    if not isinstance(kind, type) or not issubclass(kind, events.Event):
-        return None
-    fields = {name: tuple(value) if isinstance(value, list) else value for name, value in packed.items()}
-    fields.pop("event")
-    try:
-        return kind(**fields)
-    except TypeError:
-        return None

@@ -152,7 +152,9 @@ class ShareFolder:
     )
     mirror: bool = key(SWITCH, "a name that is deleted here expires once it has a successor", default=False)
     complete: str = key(TEXT, "the file without which a folder is unfinished", default="")
-    commits: bool = key(SWITCH, "in a mirror: only `ringgossip commit` sends or ends anything", default=False)
+    commits: bool = key(
+        SWITCH, "in a mirror: only `ringgossip commit` sends or ends anything", default=False, since=(0, 8)
+    )
 
     @property
     def has_folders(self) -> bool:
@@ -364,9 +366,13 @@ class DiskRules:
         size(0),
         "room for the history of shared folders; none: a tenth of the disk, up to 20 GB",
         default=None,
+        since=(0, 8),
     )
     size_bytes: int | None = key(
-        size(1), "the room that this peer's folders may take on a disk; none: what it reports", default=None
+        size(1),
+        "the room that this peer's folders may take on a disk; none: what it reports",
+        default=None,
+        since=(0, 8),
     )
 
     def __post_init__(self) -> None:
@@ -531,7 +537,11 @@ class Policy:
         map_of(KIND, _COPIES, "{models: 5}"), "copies wanted of one kind", default=(), reload=True
     )
     repair_after_seconds: float = key(
-        seconds(0), "how long repair waits for an absent holder of safe data", default=900.0, reload=True
+        seconds(0),
+        "how long repair waits for an absent holder of safe data",
+        default=900.0,
+        reload=True,
+        since=(0, 8),
     )
     exclude: tuple[tuple[str, tuple[str, ...]], ...] = key(
         EXCLUSIONS, "nodes that receive nothing, or none of these kinds", default=(), reload=True

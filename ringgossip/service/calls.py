@@ -10,6 +10,7 @@ import trio
 
 from ringgossip.api.arguments import argument_type
 from ringgossip.api.declaring import Verb, to_json
+from ringgossip.api.event_messages import pack_event
 from ringgossip.api.verbs import VERBS
 from ringgossip.errors import UsageError
 
@@ -117,7 +118,7 @@ async def _listen(peer: "Peer", given: Mapping[str, Any], talk: Conversation) ->
     async with peer.listen(opening=only_argument(given, "opening", bool, False)) as events:
         await talk.send({"progress": {}})
         async for event in events:
-            await talk.send({"part": [event.as_dict()]})
+            await talk.send(pack_event(event))
 
 
 CALLS: Mapping[str, Handler] = {

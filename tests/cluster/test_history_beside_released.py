@@ -1,14 +1,14 @@
-"""A real peer of the last release keeps no trash, but follows a rollback from one."""
+"""A real peer of 0.7.0 keeps no trash, but follows a rollback from one."""
 
 from pathlib import Path
 
 from cluster import Cluster
-from releases import NEWEST, python_of
+from releases import python_of
 from waiting import until
 
 
 def test_version_from_the_trash_reaches_a_released_peer(cluster: Cluster, tmp_path: Path) -> None:
-    python = python_of(NEWEST)
+    python = python_of("0.7.0")
     (folder := tmp_path / "models").mkdir()
     author = cluster.node("author", share=[{"kind": "models", "folder": str(folder)}]).start()
     nodes = [author, cluster.node("new").start(), old := cluster.node("old").start(python=python)]

@@ -33,7 +33,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from artifacts import Origin, manifest_of
     from member_network import card_of
 
-    from ringgossip.api.client import unpack_event
+    from ringgossip.api.event_messages import unpack_event
     from ringgossip.bucket import layout, patches
     from ringgossip.content import chunks, planes, sidecars
     from ringgossip.content.folders import Entry, Listing, read_listing

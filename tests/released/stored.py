@@ -78,6 +78,13 @@ class Stored:
             for (table,) in change(index, "SELECT name FROM sqlite_master"):
                 if column := _PATH_COLUMNS.get(table):
                     change(index, f"UPDATE {table} SET {column} = replace({column}, '@ROOT@', ?)", root)
+        # The journal and the copies of commits are named after the hash of their entry of `share:`.
+        for path in list(self.root.glob("*/data/commits/@MIRROR@*")):
+            name = blake3(f"models {path.parents[2]}/models *".encode()).hexdigest(8)
+            path.rename(path.with_stem(name))
+            for table, column in _PATH_COLUMNS.items():
+                statement = f"UPDATE {table} SET {column} = replace({column}, '@MIRROR@', ?)"
+                change(path.parents[1] / "index.db", statement, name)
         # A remembered marker is named after the hash of the cluster's key and the bucket's address.
         for marker in list(self.root.glob("*/data/bucket/@BUCKET@.marker")):
             bucket = f"{self.expected['authority']} None file://{root}/bucket"
@@ -88,6 +95,8 @@ class Stored:
             change(ledger, "UPDATE delivered SET entry = replace(entry, '@ROOT@', ?)", quoted)
             ledger.rename(ledger.with_stem(blake3(bytes(folder)).hexdigest(8)))
             for link in [path for path in folder.glob("*/*") if path.is_symlink()]:
+                if link.resolve().is_relative_to(folder):
+                    continue  # A committed symlink is relative.
                 target = link.resolve()
                 link.unlink()
                 link.symlink_to(target)

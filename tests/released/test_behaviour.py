@@ -9,13 +9,13 @@ import pytest
 import yaml
 
 from ringgossip.config.settings import DeliverRule, RetentionRule, ShareFolder
-from tests.released.behaviour.playing import SETUPS, Seen, play
+from tests.released.behaviour.playing import SETUPS, Seen, play, setups_of
 
 HERE = Path(__file__).parent
 RECORDED = {path.parent.name: json.loads(path.read_text()) for path in sorted(HERE.glob("*/behaviour.json"))}
 CORRECTIONS = yaml.safe_load((HERE / "behaviour/corrections.yaml").read_text())
 CORRECTED = json.loads((HERE / "behaviour/corrected.json").read_text())  # where no release was right
-UNRELEASED_KEYS: set[str] = {"commits"}  # Each gets a setup once a release can record it.
+UNRELEASED_KEYS: set[str] = set()  # Each gets a setup once a release can record it.
 
 
 def corrected_since(version: str) -> set[str]:
@@ -23,8 +23,8 @@ def corrected_since(version: str) -> set[str]:
 
 
 def expected(name: str) -> Seen:
-    right = (RECORDED[version][name] for version in RECORDED if name not in corrected_since(version))
-    return next(right, None) or CORRECTED[name]
+    right = (RECORDED[version].get(name) for version in RECORDED if name not in corrected_since(version))
+    return next(filter(None, right), None) or CORRECTED[name]
 
 
 @pytest.mark.slow
@@ -38,7 +38,8 @@ def test_reader_sees_what_was_recorded(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("version", RECORDED)
 def test_each_difference_from_a_release_is_a_listed_correction(version: str) -> None:
-    assert {name for name in SETUPS if RECORDED[version][name] != expected(name)} == corrected_since(version)
+    differing = {name for name in setups_of(version) if RECORDED[version][name] != expected(name)}
+    assert differing == corrected_since(version)
 
 
 @pytest.mark.parametrize("version", CORRECTIONS)

@@ -779,3 +779,59 @@ def test_0_7_job_on_two_machines_resumes_from_its_last_whole_step(sandbox: Sandb
     saved |= write(old.root / "spare/models", ["global_step3/rank_1_optim_states.pt"], seed=1)
     for node in ("rank-0", "spare"):
         delivers(old, f"{node}/models", saved)
+
+
+# --- 0.8.0 ----------------------------------------------------------------------------------------
+
+
+def start_0_8(old: Stored, node: str, **options: Any) -> Any:
+    """Like `start_0_5`."""
+    models, games, npz, files = (
+        f"{kind}={old.root / node / kind}" for kind in ("models", "games", "npz", "files")
+    )
+    words = {
+        "trainer": ["start", "--mirror", models, "--commits", "--deliver", games],
+        "player": ["peer", "--deliver", models, "--deliver", npz, "--deliver", files, "--share", games],
+        "heir": ["peer", "--deliver", models],
+    }
+    if (old.data(node) / "index.db").exists():
+        old.remember(node)
+    return old.start(node, *words[node], RINGGOSSIP_DRAIN_SECONDS="0", **options)
+
+
+def links_to_step(old: Stored, node: str, step: int) -> None:
+    becomes(lambda: by_bytes(old.root / node / "models/run/last"), f"link to step-{step}")
+
+
+def test_0_8_history_can_be_fetched_and_rolled_back_within_its_week(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.8.0", by_reading)
+    an_hour_later = {"time.time": EarlierDate(time.time() - old.expected["stopped_at"] - 3600)}
+    start_0_8(old, "player", constants=an_hour_later, RINGGOSSIP_SEEDS=sandbox.silent_address())
+    for kind, names in old.expected["history"].items():
+        listed = old.ask("player", "versions", kind)["versions"]
+        for name, contents in names.items():
+            numbers = [version["sequence"] for version in listed if version["name"] == name]
+            found = [by_reading(old.wait("player", kind, name, "--version", number)) for number in numbers]
+            assert [content for content in contents if content not in found] == [], name
+
+    old.ask("player", "rollback", "models", "run/actor.pt", "--to", 1, "--save", "--copies", 0)
+    links_to_step(old, "player", 1)
+    for name in ("run/step-1/model.pt", "run/checkpoint-1/"):
+        old.arrives(f"player/models/{name}", old.expected["history"]["models"][name][0])
+
+
+def test_0_8_unsent_commits_leave_and_uncommitted_files_wait(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.8.0", by_reading)
+    folders = old.expected["folders"]
+    start_0_8(old, "heir")  # It has only the bucket.
+    delivers(old, "heir/models", like(folders["player/models"], ["run", "side"]))
+    links_to_step(old, "heir", 4)
+    sandbox.stop("heir")
+
+    start_0_8(old, "player", RINGGOSSIP_SEEDS=start_0_8(old, "trainer")["address"])
+    links_to_step(old, "player", 6)
+    delivers(old, "player/models/run", {"step-4": "gone", "step-7": "gone"})
+
+    sent = old.ask("trainer", "commit", old.root / "trainer/models")["commit"]["files"]
+    assert [name for name in sent if name.startswith("misc/")] == []
+    delivers(old, "player/models", folders["trainer/models"])

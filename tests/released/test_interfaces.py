@@ -109,7 +109,7 @@ class Tour:
     def without_a_peer(self) -> None:
         self.ask("init authority --cluster t")
         for node in ("a", "c", "gone"):
-            self.ask(f"enroll authority --node {node} -o {node}-credentials --may games,models")
+            self.ask(f"enroll authority --node {node} -o {node}-credentials --may games,models,files")
         hosts, flags = (
             HERE / "examples/distributed_hosts.yaml",
             "--node gpu-2 --data d --credentials a-credentials",
@@ -141,7 +141,7 @@ class Tour:
 
     def start(self) -> str:
         """Start `a` and `b`; return the name that `b` gets."""
-        for folder in ("bucket", "shared", "mirrored"):
+        for folder in ("bucket", "shared", "mirrored", "committed"):
             (self.root / folder).mkdir()
         save(self.root / "shared/torn.npz", b"PK")
         command = ["sh", "-c", "env | grep ^RINGGOSSIP_ > ../env.tmp && mv ../env.tmp ../env"]
@@ -154,6 +154,7 @@ class Tour:
             share=[
                 {"kind": "npz", "folder": "shared", "settle_seconds": 1},
                 {"kind": "models", "folder": "mirrored", "mirror": True},
+                {"kind": "files", "folder": "committed", "mirror": True, "commits": True},
             ],
             bucket={"url": f"file://{self.root}/bucket", "kinds": ["models"]},
             retention=[{"kind": "models", "versions": 3}],
@@ -300,8 +301,9 @@ class Tour:
         ask = partial(self.ask, RINGGOSSIP_DATA=str(self.root / "e"))
         (self.root / "e.yaml").write_text(json.dumps({"disk": {"min_free_bytes": 0, "floor_bytes": 0}}))
         ask("config check --config e.yaml", subject="config check before the first start")
-        words = f"start --config e.yaml --data e --listen {HOST}:0 --mirror models=e-out".split()
+        words = f"start --config e.yaml --data e --listen {HOST}:0 --mirror models=e-out --commits".split()
         self.facts.answer("start --json", self.sandbox.start("e", *words, constants=FOUNDER))
+        self.committing()
         ask("token", subject="token alone")
         for line in (
             "token --names lab-* --may all -o lab.token",
@@ -313,6 +315,26 @@ class Tour:
         ):
             ask(line, subject=f"{line.split()[0]} without DIR")
         ask("stop")
+
+    def committing(self) -> None:
+        """`g` holds the commits of `e`, and so has their history."""
+        words = f"join @e/join.token --config e.yaml --data g --listen {HOST}:0".split()
+        self.facts.answer("join --json", self.sandbox.start("g", *words))
+        folder = self.root / "e-out"
+        for step in (1, 2, 3):
+            (folder / f"step-{step}").mkdir()
+            save(folder / f"step-{step}/model.pt", model(step, 0))
+            (folder / "last").unlink(missing_ok=True)
+            (folder / "last").symlink_to(f"step-{step}")
+            save(folder / "latest", b"step-%d" % step)
+            self.ask("commit e-out --data e --copies 1 --timeout", TIMEOUT)
+        for name in ("latest", "last"):
+            metadata = self.json("wait", "models", name, "--data", "g")["artifact"]["metadata"]
+            self.facts.among(
+                f"the metadata of a committed `{name}`", (f"/{line}" for line in settings(metadata, ""))
+            )
+        assert self.ask("versions models --data e", subject="versions without a name")["versions"]
+        self.facts.answer("status --json with commits", self.json("status", "--data", "e"))
 
     def collecting_a_table(self) -> None:
         change(self.root / "elo.db", "CREATE TABLE matches(id TEXT PRIMARY KEY, board TEXT)")

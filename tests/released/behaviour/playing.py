@@ -13,6 +13,7 @@ second trainer. The peers then get `_STEP_SECONDS`.
 | `NAME->TARGET` | makes a symlink |
 | `NAME=>NEW` | renames |
 | `-NAME` | deletes |
+| `commit` | commits the folder, after the other words |
 | `pause` | waits for the time of a further step |
 """
 
@@ -53,6 +54,12 @@ _CODES = {"not_published", "mirror_holds_back", "not_delivered", "delivery_incom
 Seen = dict[str, list[str]]
 
 
+def setups_of(version: str) -> list[str]:
+    """Return the setups whose keys a release has."""
+    number = list(map(int, version.split(".")))
+    return [name for name, setup in SETUPS.items() if setup.get("since", []) <= number]
+
+
 def play(name: str, top: Path) -> Seen:
     """Run one setup in an empty folder."""
     seen: Seen = {}
@@ -82,7 +89,9 @@ async def _play(setup: dict[str, Any], top: Path) -> Seen:
         await trio.sleep(2)
         for number, (node, _, text) in enumerate(steps, 1):
             words = text.split()
-            _do([word for word in words if word != "pause"], folders[node or "a"], number)
+            _do([word for word in words if word not in ("pause", "commit")], folders[node or "a"], number)
+            if "commit" in words:
+                await peers[node or "a"].commit(folders[node or "a"])
             await trio.sleep(_STEP_SECONDS * (1 + words.count("pause")))
             seen[f"{number} files"] = list(_files(folders["b"]))
             seen[f"{number} listed"] = sorted(map(_listed, peers["b"].artifacts()))

@@ -172,3 +172,15 @@ setups:
     retention: [{match: "step-*", newest: 1, authors: all}]
     steps: [step-1.pt step-1.done=, "c: step-2.started=", "c: step-2.pt step-2.done="]
   keep, with markers: {share: [{}], keep: [{newest: 1}], deliver: [{link: true}], steps: [step-1.pt step-1.done=]}
+
+  commits:
+    since: [0, 8]
+    share: &commits [{mirror: true, commits: true}]
+    steps: [actor.pt critic.pt commit, actor.pt, critic.pt commit]
+  commits, with a rotation and a symlink:
+    since: [0, 8]
+    share: *commits
+    steps:
+      - step-1/model.pt last->step-1 latest=step-1 commit
+      - step-2/model.pt last->step-2 latest=step-2 -step-1
+      - commit

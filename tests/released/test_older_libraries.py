@@ -1,0 +1,119 @@
+"""A program keeps the library of its release, while the peer beside it is upgraded."""
+
+import base64
+import json
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from releases import ADMITTED, python_of
+from sandbox import HERE, HOST, Sandbox
+from waiting import TIMEOUT
+
+from ringgossip import events
+from ringgossip.api.event_messages import events_in, pack_event
+from ringgossip.config import load_config
+from ringgossip.service.host import open_peer
+
+VERSIONS = ADMITTED[1:]
+EVERY_EVENT = {
+    name: kind(**{field.name: f"the {field.name}" for field in fields(kind)})
+    for name, kind in vars(events).items()
+    if isinstance(kind, type) and issubclass(kind, events.Event)
+}
+
+
+@pytest.fixture(scope="module")  # So it comes before `sandbox`, which clears the variables.
+def pythons() -> dict[str, str]:
+    return {version: python_of(version) for version in VERSIONS}
+
+
+def run(python: str, folder: Path, *arguments: str) -> Any:
+    command = [python, "-B", "-E", HERE / "older_program.py", *arguments]
+    return json.loads(subprocess.check_output(command, cwd=folder, timeout=TIMEOUT))
+
+
+def configure(sandbox: Sandbox, node: str, **keys: object) -> list[str]:
+    """Enroll a node, and return the command that starts it."""
+    sandbox.run("enroll", "authority", "--node", node, "-o", f"{node}-credentials")
+    keys |= {"cluster": "t", "node": node, "data": node, "credentials": f"{node}-credentials", "copies": 1}
+    keys |= {"role": "training", "listen": f"{HOST}:0", "disk": {"min_free_bytes": 0, "floor_bytes": 0}}
+    (sandbox.root / f"{node}.yaml").write_text(json.dumps(keys))
+    return ["peer", "--config", f"{node}.yaml"]
+
+
+def write_orders(sandbox: Sandbox, seed: str) -> None:
+    configure(sandbox, "gone")
+    sandbox.run("revoke", "authority", "gone", "-o", "retire.order")
+    order = base64.b64decode("".join((sandbox.root / "retire.order").read_text().splitlines()[1:-1]))
+    (sandbox.root / "retire.hex").write_text(order.hex())
+    sandbox.run("token", "authority", "--seeds", seed, "--expires", "1d", "-o", "token")
+    sandbox.run("extend", "authority", "@token", "--expires", "7d", "-o", "extend.order")
+    sandbox.run("rotate-keys", "authority", "-o", "key.order")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", VERSIONS)
+def test_every_call_works(sandbox: Sandbox, pythons: dict[str, str], version: str) -> None:
+    python = pythons[version]
+    sandbox.run("init", "authority", "--cluster", "t")
+    (sandbox.root / "committed").mkdir()
+    share = {"kind": "files", "folder": "committed", "mirror": True}
+    seed = sandbox.start("b", *configure(sandbox, "b"))["address"]
+    command = configure(
+        sandbox,
+        "a",
+        seeds=[seed],
+        share=[share if version == "0.7.0" else share | {"commits": True}],
+        deliver=[{"kind": "npz", "folder": "delivered"}],
+        collect={"min_free_bytes": 0},
+        retention=[{"kind": "npz", "versions": 3}],
+        keep=[{"kind": "npz", "newest": 3}],
+    )
+    sandbox.start("a", *command)
+    write_orders(sandbox, seed)
+    assert run(python, sandbox.root, "calls") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", VERSIONS)
+def test_every_event_arrives_once_with_its_fields(
+    sandbox: Sandbox, pythons: dict[str, str], version: str
+) -> None:
+    """If this fails for a new field, name that in `api/event_messages.py`."""
+    python = pythons[version]
+    sandbox.run("init", "authority", "--cluster", "t")
+    configure(sandbox, "a")
+
+    @asynccontextmanager
+    async def emit_all(opening: bool = False) -> AsyncIterator[Any]:
+        sender, receiver = trio.open_memory_channel(len(EVERY_EVENT))
+        with sender:
+            for event in EVERY_EVENT.values():
+                sender.send_nowait(event)
+        yield receiver
+
+    async def serve() -> Any:
+        async with open_peer(load_config(sandbox.root / "a.yaml")) as peer:
+            peer.listen = emit_all
+            return await trio.to_thread.run_sync(run, python, sandbox.root, "events", "a")
+
+    seen = trio.run(serve)
+    lost = {"undo_to": 0}  # See `upgrades.md`.
+    assert {event["event"]: event for event in seen["heard"]} == {
+        name: {"event": name} | {field: lost.get(field, f"the {field}") for field in known}
+        for name, known in seen["known"].items()
+    }
+    assert len(seen["heard"]) == len(seen["known"]) > 40
+
+
+def test_this_library_gets_all_fields_and_ignores_later_ones() -> None:
+    for event in EVERY_EVENT.values():
+        message = pack_event(event)
+        message["added"] = message.get("added", {}) | {"of_a_later_release": 1}
+        assert events_in(message) == [event]
