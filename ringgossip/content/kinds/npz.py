@@ -12,7 +12,16 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ringgossip.content.kinds import Inspection, open_steady
-from ringgossip.content.kinds.zips import Member, check_members, read_directory, read_head
+from ringgossip.content.kinds.pickles import has_end
+from ringgossip.content.kinds.zips import (
+    DEFLATED,
+    MAX_INFLATED_BYTES,
+    Member,
+    check_members,
+    open_member,
+    read_directory,
+    read_head,
+)
 from ringgossip.errors import ArtifactRefused
 
 MAX_HEADER_BYTES = 10_000
@@ -21,6 +30,7 @@ MAX_DEPTH = 8
 # Array headers checked after a download. A few are enough, because every chunk is already verified.
 ARRIVAL_HEADERS = 64
 
+_PICKLED = "holds pickled objects: not opened, size unchecked"
 _TYPE = re.compile(r"[<>|=]?([?bBhHiIlLqQefdgFDGSaUVOmMcu])([0-9]{0,9})(\[[^\]]{0,16}\])?\Z", re.ASCII)
 _LONG = re.compile(r"(?<=[0-9])L(?=\s*[,)])")
 _BYTES_OF_LETTER = {
@@ -38,6 +48,7 @@ def inspect_source(path: Path) -> Inspection:
         try:
             members = read_directory(file, size)
             warnings = [*_check_arrays(file, members, limit=len(members)), *check_members(file, members)]
+            _check_objects(file, members)
         except ArtifactRefused as refusal:
             raise ArtifactRefused(f"{path} is not a complete npz: {refusal}") from None
     return Inspection({"arrays": len(members)}, tuple(warnings))
@@ -75,8 +86,40 @@ def needed_bytes(head: bytes) -> tuple[int, str]:
         raise ArtifactRefused("its header is cut short")
     data = _data_bytes(text.decode("latin-1" if version < 3 else "utf-8", "replace").strip())
     if data is None:
-        return prefix + length, "holds pickled objects: not opened, size unchecked"
+        return prefix + length, _PICKLED
     return prefix + length + data, ""
+
+
+def _objects_at(head: bytes) -> int | None:
+    """Return where the pickle begins in an array of objects; None for any other content."""
+    try:
+        offset, note = needed_bytes(head)
+    except ArtifactRefused:
+        return None
+    return offset if note == _PICKLED else None
+
+
+def has_cut_objects(file: BinaryIO, size: int) -> bool:
+    """Return whether a file is a truncated `.npy` array of objects, whose header states no size."""
+    file.seek(0)
+    if (offset := _objects_at(file.read(MAX_HEADER_BYTES + 12))) is None:
+        return False
+    file.seek(offset)
+    return not has_end(file, size)
+
+
+def _check_objects(file: BinaryIO, members: list[Member]) -> None:
+    """Refuse a truncated array of objects. After Ctrl-C, numpy closes the zip properly, so all CRCs match."""
+    inflated = 0
+    for member in members:
+        inflated += member.size if member.method == DEFLATED else 0
+        if not member.readable or (member.method == DEFLATED and inflated > MAX_INFLATED_BYTES):
+            continue  # `check_members` warns of it.
+        if (offset := _objects_at(read_head(file, member, MAX_HEADER_BYTES + 12))) is not None:
+            with open_member(file, member) as array:
+                array.seek(offset)
+                if not has_end(array, member.size):
+                    raise ArtifactRefused(f"array {member.name[:80]!r}: its pickled objects are cut short")
 
 
 @lru_cache(maxsize=64)  # the arrays in one file usually share a few distinct headers

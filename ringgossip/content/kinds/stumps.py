@@ -5,34 +5,25 @@ After Ctrl-C or an exception, `torch.save` closes its zip properly, without the 
 Pickles are read as a list of opcodes, and never executed.
 """
 
-import os
 import pickletools
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import BinaryIO, Final
 
+from ringgossip.content.kinds.npz import has_cut_objects
+from ringgossip.content.kinds.pickles import OPCODES, STOP, skip_argument
 from ringgossip.content.kinds.stated_sizes import stated_size
 from ringgossip.content.kinds.zips import read_directory, read_head
 
 _ZIP: Final = b"PK\x03\x04"
 _PICKLES: Final = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")  # Older protocols have no header.
-_STOP: Final = b"."
 _BLOCK_BYTES: Final = 1 << 16
 _MAX_INDEX_BYTES: Final = 4 << 20  # of `data.pkl`: about 30,000 tensors
 _MAX_OPCODES: Final = 1_000_000
 _MIN_OPCODES: Final = 3  # Any file may begin with fewer by chance.
-_MAX_LINE: Final = 4096
 # What `torch.save` writes when it closes an archive, whatever came before.
 _TORCH_TRAILER: Final = {"version", ".data/serialization_id", "byteorder"}
-
-_OPCODES: Final = {opcode.code.encode("latin-1"): opcode for opcode in pickletools.opcodes}
-_LENGTH_BYTES: Final = {
-    pickletools.TAKEN_FROM_ARGUMENT1: 1,
-    pickletools.TAKEN_FROM_ARGUMENT4: 4,
-    pickletools.TAKEN_FROM_ARGUMENT4U: 4,
-    pickletools.TAKEN_FROM_ARGUMENT8U: 8,
-}
 
 
 def is_blank(file: BinaryIO, size: int) -> bool:
@@ -53,6 +44,8 @@ def why_stump(file: BinaryIO, size: int) -> str:
         return _why_torch_stump(file, size)
     if head.startswith(_PICKLES) and _is_cut_pickle(file, size):
         return "is a pickle without its end"
+    if has_cut_objects(file, size):
+        return "is an array of objects without its end"
     needed = stated_size(file)
     return f"has {size} of the {needed} bytes that its header states" if size < needed else ""
 
@@ -86,28 +79,14 @@ def _storage_keys(index: bytes) -> Iterator[str]:
 def _is_cut_pickle(file: BinaryIO, size: int) -> bool:
     """A whole pickle need not be the whole file: old torch versions append their tensors to it."""
     file.seek(size - 1)
-    if file.read(1) == _STOP:
+    if file.read(1) == STOP:
         return False  # This also spares joblib's files, which have raw arrays between their opcodes.
     file.seek(0)
     for count in range(_MAX_OPCODES):
         code = file.read(1)
-        if code == _STOP:
+        if code == STOP:
             return False
-        if code not in _OPCODES:
+        if code not in OPCODES:
             return count >= _MIN_OPCODES
-        _skip_argument(file, _OPCODES[code], size)
+        skip_argument(file, OPCODES[code], size)
     return False
-
-
-def _skip_argument(file: BinaryIO, opcode: pickletools.OpcodeInfo, size: int) -> None:
-    """Seek instead of reading: an argument may have gigabytes."""
-    if opcode.arg is None:
-        return
-    length = opcode.arg.n
-    if length == pickletools.UP_TO_NEWLINE:
-        for _ in range(2 if opcode.name in ("GLOBAL", "INST") else 1):
-            file.readline(_MAX_LINE)
-        return
-    if length in _LENGTH_BYTES:
-        length = int.from_bytes(file.read(_LENGTH_BYTES[length]), "little")
-    file.seek(min(length, size), os.SEEK_CUR)

@@ -9,6 +9,7 @@ that are reported as unchecked. Stored members need no limit, since they cannot 
 Source: PKWARE APPNOTE 6.3.9, sections 4.3 to 4.5.
 """
 
+import io
 import os
 import struct
 import zlib
@@ -17,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from isal import igzip_lib, isal_zlib
 
@@ -123,11 +124,49 @@ def _inflated_pieces(fd: int, member: Member) -> Iterator[bytes]:
         raise ArtifactRefused(f"member {member.name!r} is cut short")
 
 
+def _pieces(fd: int, member: Member) -> Iterator[bytes]:
+    is_deflated = member.method == DEFLATED
+    return _inflated_pieces(fd, member) if is_deflated else _stored_pieces(fd, member, STEP_BYTES)
+
+
+class _MemberReader(io.RawIOBase):
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces = pieces
+        self._piece = b""
+        self._piece_at = self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        self._position = offset + (self._position if whence == os.SEEK_CUR else 0)
+        assert whence != os.SEEK_END and self._position >= self._piece_at
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        while self._position >= self._piece_at + len(self._piece):
+            if (piece := next(self._pieces, None)) is None:
+                return 0
+            self._piece_at, self._piece = self._piece_at + len(self._piece), piece
+        start = self._position - self._piece_at
+        data = self._piece[start : start + len(buffer)]
+        buffer[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+
+def open_member(file: BinaryIO, member: Member) -> BinaryIO:
+    """Return a member's content as a file that seeks only forward. Reads raise `ArtifactRefused`."""
+    return io.BufferedReader(_MemberReader(_pieces(file.fileno(), member)))
+
+
 def check_crc(fd: int, member: Member) -> None:
     """Read `member` in steps of 1 MiB; raise `ArtifactRefused` unless its size and CRC match."""
     produced = crc = 0
-    is_deflated = member.method == DEFLATED
-    for piece in _inflated_pieces(fd, member) if is_deflated else _stored_pieces(fd, member, STEP_BYTES):
+    for piece in _pieces(fd, member):
         crc, produced = isal_zlib.crc32(piece, crc), produced + len(piece)
         if produced > member.size:
             break

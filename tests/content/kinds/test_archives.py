@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.content.kinds import models, npz, zips
+from ringgossip.content.kinds import models, npz, stumps, zips
 from ringgossip.errors import ArtifactRefused
 
 
@@ -67,6 +67,34 @@ def test_pickled_objects_in_an_npz_are_told_and_left_alone(tmp_path: Path) -> No
     path = tmp_path / "objects.npz"
     np.savez(path, things=np.array([{"a": 1}, None], dtype=object))
     assert "pickled objects" in npz.inspect_source(path).warnings[0]
+
+
+def array_of_objects(protocol: int, rows: int) -> bytes:
+    """Return a `.npy` file in which most bytes look like the end of a pickle."""
+    array, file = np.array([b"." * (row % 90) for row in range(rows)] + [b"." * 70_000], object), io.BytesIO()
+    np.lib.format.write_array_header_1_0(file, np.lib.format.header_data_from_array_1_0(array))
+    return file.getvalue() + pickle.dumps(array, protocol)
+
+
+@pytest.mark.parametrize("method", [zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED])
+@pytest.mark.parametrize(("protocol", "rows"), [(2, 300), (3, 300), (4, 40_000)])
+def test_cut_array_of_objects_is_refused(tmp_path: Path, method: int, protocol: int, rows: int) -> None:
+    def inspect(content: bytes) -> object:
+        with zipfile.ZipFile(tmp_path / "a.npz", "w", method) as archive:
+            archive.writestr("policies.npy", content)
+        return npz.inspect_source(tmp_path / "a.npz").facts
+
+    whole = array_of_objects(protocol, rows)
+    assert inspect(whole) == {"arrays": 1}
+    for size in (128, len(whole) - 1, *random.Random(1).sample(range(128, len(whole)), 8)):
+        with pytest.raises(ArtifactRefused, match="objects are cut short"):
+            inspect(whole[:size])
+
+
+def test_long_npy_without_frames_is_judged_by_its_last_byte() -> None:
+    whole = array_of_objects(3, 120_000)
+    assert not stumps.why_stump(io.BytesIO(whole), len(whole))
+    assert "without its end" in stumps.why_stump(io.BytesIO(whole[:-1]), len(whole) - 1)
 
 
 def test_a_table_with_a_thousand_columns_is_accepted_and_its_long_header_told(tmp_path: Path) -> None:
