@@ -1,6 +1,7 @@
 """Format sizes, rates, durations, lists and untrusted names for display."""
 
 import datetime as dt
+import shlex
 from collections.abc import Sequence
 
 # --- untrusted text -------------------------------------------------------------------------------
@@ -94,3 +95,10 @@ def names_text(names: Sequence[str], most: int = 5) -> str:
 def utc_text(seconds: float) -> str:
     """Format a Unix time, such as `2026-03-01 14:05 UTC`."""
     return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%d %H:%M UTC")
+
+
+def rollback_command(kind: str, origin: str, name: str, sequence: int) -> str:
+    """Return the shell command that brings back a version."""
+    options = ["--to", str(sequence), *(["--origin", origin] if origin else [])]
+    words = [*options, "--", kind, name] if name.startswith("-") else [kind, name, *options]
+    return f"ringgossip rollback {shlex.join(words)}"

@@ -1,9 +1,15 @@
 """Format each event as one line of text, for the peer's log and for `ringgossip watch`."""
 
-import shlex
-
 from ringgossip import events
-from ringgossip._base.text import bytes_text, count_text, names_text, printable, seconds_text, utc_text
+from ringgossip._base.text import (
+    bytes_text,
+    count_text,
+    names_text,
+    printable,
+    rollback_command,
+    seconds_text,
+    utc_text,
+)
 from ringgossip.events import Event
 from ringgossip.protocol.membership.releases import too_old
 
@@ -169,9 +175,7 @@ def _sentence(event: Event) -> str:
         case events.ArtifactExpired() if event.undo_to:
             kind, _, rest = event.artifact.partition("/")
             origin, _, name = rest.partition("/")
-            options = ["--to", str(event.undo_to), "--origin", origin]
-            words = [*options, "--", kind, name] if name.startswith("-") else [kind, name, *options]
-            command = f"ringgossip rollback {shlex.join(words)}"
+            command = rollback_command(kind, origin, name, event.undo_to)
             return (
                 f"{_version(event)} expired; to undo that, run `{command}` (with --save for its whole save)"
             )

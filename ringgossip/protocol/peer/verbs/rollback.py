@@ -1,6 +1,7 @@
 """`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version."""
 
 import shlex
+from itertools import chain
 
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
@@ -15,7 +16,7 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import on_records
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.peer.verbs import versions
+from ringgossip.protocol.peer.verbs import later_saves, rollback_advice, versions
 from ringgossip.protocol.peer.verbs.wait import first_exchange, slot_of
 from ringgossip.protocol.requests.answers import ArrivalRequest, RollbackRequest, RolledBack
 from ringgossip.protocol.requests.tasks import Pause, Task
@@ -25,20 +26,30 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
     """Publish the rollback. `arrival` then waits for its content."""
     slot, sequence, deadline = slot_of(request), request.to, m.tasks.now + request.timeout
     kind, name = slot.kind, slot.name
+    if not KINDS[kind].has_games:
+        yield from first_exchange(m, slot, deadline)
     if KINDS[kind].has_games or (KINDS[kind].live and m.choice.listed(slot)):
         source = "the live database" if KINDS[kind].has_games else "the file that has this name now"
+        origin = f" --origin {slot.origin}" if slot.origin else ""
         raise UsageError(
             f"{kind} cannot be rolled back, because the next snapshot of {source} would undo "
-            f"it: get the file with `ringgossip wait {kind} {shlex.quote(name)} --version {sequence}`"
+            f"it: get the file with `ringgossip wait {kind} {shlex.quote(name)} --version {sequence}{origin}`"
         )
-    yield from first_exchange(m, slot, deadline)
     targets = []
     for file in _ended_files_in(m, slot) or [slot]:  # Find all before any is published.
         targets.append((yield from _target(m, file, sequence, deadline)))
+    saves = {}
+    for target in targets if request.save else ():
+        saves[target] = yield from _save_of(m, target, deadline)
+    restored = list(dict.fromkeys(chain(*saves.values())))
+    later = later_saves.later_files(m, restored) if restored else []
     results = []
     for target in sorted(targets, key=lambda record: record.size):
-        results.append((yield from _roll_back_to(m, ticket, target, deadline, request)))
+        results.append(
+            (yield from _roll_back_to(m, ticket, target, saves.get(target, []), deadline, request))
+        )
     warnings = tuple(warning for result in results for warning in result.warnings)
+    warnings += tuple((yield from later_saves.warnings_of(m, restored, later, deadline)))
     return results[-1]._replace(warnings=warnings)  # The largest file stands for a folder.
 
 
@@ -59,20 +70,23 @@ def _ended_files_in(m: Machines, slot: Slot) -> list[Slot]:
 def _target(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Record]:
     target = yield from versions.resolve(m, slot, sequence, deadline)
     if target is None or not _is_available(m, target):
-        why = versions.why_unavailable(m, slot, sequence)
-        raise OperationFailed(f"cannot roll {slot.kind} {slot.name} back to version {sequence}: {why}")
+        why = yield from rollback_advice.why_not_found(m, slot, sequence, deadline)
+        # Of growing files, only those that a mirror has ended can be rolled back at all.
+        is_misuse = KINDS[slot.kind].live and not any(map(m.catalog.has_history, m.choice.records(slot)))
+        error = UsageError if is_misuse else OperationFailed
+        raise error(f"cannot roll {slot.kind} {slot.name} back to version {sequence}: {why}")
     return target
 
 
 def _roll_back_to(
-    m: Machines, ticket: int, target: Record, deadline: float, request: RollbackRequest
+    m: Machines, ticket: int, target: Record, save: list[Record], deadline: float, request: RollbackRequest
 ) -> Task[RolledBack]:
     kind = target.kind
     name = target.name
     sequence = target.sequence
     others = yield from _changed_shards(m, target, deadline)
-    if request.save:
-        others = list(dict.fromkeys([*others, *(yield from _changed_partners(m, target, deadline))]))
+    changed = (record for record in save if record != target and not _counts(m, record))
+    others = list(dict.fromkeys([*others, *changed]))
     if _counts(m, target) and not others:
         return RolledBack(m.catalog.latest(kind, name) or target, unchanged=True)
     named = target_of(target)
@@ -151,8 +165,8 @@ def _changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Re
     return [shard for shard in shards if not _counts(m, shard)]
 
 
-def _changed_partners(m: Machines, target: Record, deadline: float) -> Task[list[Record]]:
-    """Return the other versions of a save, except those that count already."""
+def _save_of(m: Machines, target: Record, deadline: float) -> Task[list[Record]]:
+    """Return all versions of the save that `target` is part of."""
     known: dict[str, list[Record]] = {}
     while True:  # Each file names only a few others, so the members are queried as they turn up.
         save = members_of(target, lambda name: known.get(name, ()))
@@ -167,7 +181,7 @@ def _changed_partners(m: Machines, target: Record, deadline: float) -> Task[list
             f"cannot roll back to the save of {target.key.text}@{target.sequence}: no living member holds "
             f"its {min(save.missing)}; see `ringgossip versions`, or roll back single files without --save"
         )
-    return [record for record in save.files.values() if record != target and not _counts(m, record)]
+    return list(save.files.values())
 
 
 def _require_shards_rolled_back(m: Machines, index: Record) -> None:

@@ -1,11 +1,13 @@
 """`versions` and `wait --version`. `protocol/replicas/history.py` finds and downloads older versions."""
 
+from heapq import merge
 from typing import Final
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.peer.machines import Machines
@@ -16,7 +18,7 @@ from ringgossip.protocol.requests.answers import Arrived, HistoryRequest, KeptVe
 from ringgossip.protocol.requests.tasks import Pause, Task
 from ringgossip.wire.messages import HistoryWanted
 
-_QUERY_TIMEOUT: Final = 5.0  # seconds that a listing waits for records from other peers
+QUERY_TIMEOUT: Final = 5.0  # seconds that a listing waits for records from other peers
 RENEW: Final = 1.0  # seconds between the renewals of a fetch, which lapses without them
 _MAX_ORIGIN: Final = 64
 _MAX_NAMED: Final = 10  # Most version numbers that an error message lists.
@@ -31,7 +33,7 @@ def find(
     from before a mirror ended the name, which only a user may bring back.
     """
     yield from first_exchange(m, slot, deadline)
-    deadline = min(deadline, m.tasks.now + _QUERY_TIMEOUT)
+    deadline = min(deadline, m.tasks.now + QUERY_TIMEOUT)
     keys = [record.key for record in m.choice.records(slot)]
     if out := [effect for key in keys for effect in m.history.request(key, m.tasks.now)]:
         yield Pause(out, m.tasks.now)
@@ -59,7 +61,7 @@ def _recall(m: Machines, slot: Slot, query: HistoryWanted, deadline: float) -> T
 
 
 def _survey(m: Machines, query: HistoryWanted, deadline: float) -> Task[Survey]:
-    deadline = min(deadline, m.tasks.now + _QUERY_TIMEOUT)
+    deadline = min(deadline, m.tasks.now + QUERY_TIMEOUT)
     survey, out = m.recall.begin(query, m.tasks.now)
     try:
         yield Pause(out, m.tasks.now)
@@ -71,33 +73,47 @@ def _survey(m: Machines, query: HistoryWanted, deadline: float) -> Task[Survey]:
 
 
 def list_history(m: Machines, request: HistoryRequest) -> Task[list[KeptVersion]]:
-    """Return all versions of a name, the current one first; without a name, all that can be brought back."""
+    """Return all versions of a name, or without a name all that can be brought back; the latest first."""
     slot = Slot(request.kind, request.origin or "", request.name)
     yield from first_exchange(m, slot, NEVER)
     announced = (yield from find(m, slot, NEVER, across_ends=True)) if slot.name else []
-    found = {
-        (record.key, record.sequence): KeptVersion(
-            record.key, record.sequence, record.size, record.life.published_at, 0, holders
-        )
-        for record, holders in announced
-    }
-    survey = yield from _survey(m, _query(slot), NEVER)
-    rows = sorted(survey.rows.values(), key=lambda pair: (-pair[0].ended_at, pair[0].name, -pair[0].sequence))
-    for row, peers in rows:
+    ended = yield from ended_versions(m, slot, NEVER)
+    if slot.name:
+        return merged(slot.kind, announced, ended)
+    files = (version for version in ended if not version.key.name.endswith(BUNDLE_SUFFIX))
+    return sorted(files, key=lambda version: (-version.ended_at, version.key.name, -version.sequence))
+
+
+def ended_versions(m: Machines, slot: Slot, deadline: float) -> Task[list[KeptVersion]]:
+    """Return what the members' histories have of a name or, if that is empty, of a kind."""
+    survey = yield from _survey(m, _query(slot), deadline)
+    found = []
+    for row, peers in survey.rows.values():
         key = ArtifactKey(slot.kind, row.origin, row.name)
-        is_sidecar = not slot.name and row.name.endswith(BUNDLE_SUFFIX)
-        if row.sequence in m.history.sequences(key) and not is_sidecar:
-            known = found.get((key, row.sequence))
-            holders = list(dict.fromkeys([*(known.holders if known else ()), *peers]))
-            found[key, row.sequence] = KeptVersion(
-                key, row.sequence, row.size, row.published_at, row.ended_at, holders
-            )
-    versions = list(found.values())
-    if slot.name and len(versions) > len(announced):  # Those from the trash belong between the others.
-        current = [version for version in versions if not version.ended_at]
-        ended = (version for version in versions if version.ended_at)
-        return current + sorted(ended, key=lambda version: (-version.published_at, -version.sequence))
-    return versions
+        if row.sequence in m.history.sequences(key):
+            found.append(KeptVersion(key, row.sequence, row.size, row.published_at, row.ended_at, [*peers]))
+    return found
+
+
+def merged(
+    kind: str, announced: list[tuple[Record, list[PeerId]]], ended: list[KeptVersion]
+) -> list[KeptVersion]:
+    """Join the results of `find` and `ended_versions` for one name, the latest first.
+
+    The announced versions keep their order, which is the one that decides which counts. Of the others we have
+    no record, so their number places them: it runs on across authors, except for a growing file.
+    """
+
+    def recency(version: KeptVersion) -> tuple[int, int, int]:
+        return 0 if KINDS[kind].live else version.sequence, version.published_at, version.sequence
+
+    rows = {(version.key, version.sequence): version for version in ended}
+    known = []
+    for record, holders in announced:
+        version = KeptVersion(record.key, record.sequence, record.size, record.life.published_at, 0, holders)
+        version = rows.pop((record.key, record.sequence), version)
+        known.append(version._replace(holders=list(dict.fromkeys([*holders, *version.holders]))))
+    return list(merge(known, sorted(rows.values(), key=recency, reverse=True), key=recency, reverse=True))
 
 
 def resolve(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Record | None]:
@@ -114,6 +130,8 @@ def resolve(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Rec
         for record in (*(record for record, _ in found), *newest)
         if record.sequence == sequence
     }
+    # An author may have had both a file `best` and a folder `best/`. The slash chooses the folder.
+    matches = {key: record for key, record in matches.items() if key.name == slot.name} or matches
     if len(matches) > 1:
         origins = " and ".join(sorted(key.origin for key in matches))
         raise UsageError(f"{origins} each have a version {sequence} of {slot.name}: choose one with --origin")
