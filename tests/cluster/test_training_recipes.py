@@ -5,8 +5,9 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -209,3 +210,79 @@ def test_reader_gets_the_committed_folder_and_training_outlasts_the_peer(cluster
     until(lambda: Folder(tmp_path / "in").files == Folder(saved).files, "the last commit")
     trainer.stop()
     assert "not committed" in train()
+
+
+def recipe(
+    name: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> tuple[dict[str, Any], list[list[str]]]:
+    """Return the names that a recipe defines, and a list that gets the folder's entries at each commit."""
+    commits, space = [], {"__name__": __name__}
+
+    def commit(path: str) -> None:
+        assert Path(path) == folder
+        commits.append(sorted(entry.name for entry in folder.iterdir()))
+
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setitem(sys.modules, "committing", SimpleNamespace(commit=commit))
+    exec(PROGRAMS[name], space)
+    return space, commits
+
+
+LIGHTNING_SAVES = {  # options of the callback and of the trainer, and the commits of two epochs of four steps
+    "epochs": ({}, {}, [["step=4.ckpt"], ["step=8.ckpt"]]),
+    "steps": ({"every_n_train_steps": 5, "save_last": True}, {}, [["last.ckpt", "step=5.ckpt"]]),
+    "validations": ({}, {"val_check_interval": 3}, [["step=3.ckpt"], ["step=7.ckpt"]]),
+    "end": ({"every_n_train_steps": 99, "save_last": True}, {}, [["last.ckpt"]]),
+    "exception": ({"save_on_exception": True}, {}, [["step=2.ckpt"]]),
+    "by hand": ({"save_top_k": 0}, {}, [["own.ckpt"]]),
+}
+
+
+@pytest.mark.release
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("way", LIGHTNING_SAVES)
+def test_each_save_of_lightning_is_one_commit(way, tmp_path, monkeypatch):
+    lightning = pytest.importorskip("lightning")
+    from lightning.pytorch.demos.boring_classes import BoringModel
+
+    class Model(BoringModel):
+        def on_train_batch_start(self, batch, index):
+            if self.global_step == 2 and way == "by hand":
+                self.trainer.save_checkpoint(tmp_path / "own.ckpt", weights_only=True)
+            if self.global_step == 2 and way == "exception":
+                raise MemoryError
+
+    space, commits = recipe("commit_lightning", tmp_path, monkeypatch)
+    saving, training, expected = LIGHTNING_SAVES[way]
+    callback = space["Committed"](dirpath=tmp_path, filename="{step}", **saving)
+    limits = {"max_epochs": 2, "limit_train_batches": 4, "limit_val_batches": 1}
+    with suppress(MemoryError):
+        lightning.Trainer(accelerator="cpu", logger=False, callbacks=[callback], **limits, **training).fit(
+            Model()
+        )
+    assert commits == expected
+    assert callback.state_key == space["ModelCheckpoint"](**saving).state_key
+
+
+@pytest.mark.release
+@pytest.mark.filterwarnings("ignore")
+def test_saves_of_the_trainer_without_on_save_are_committed(tmp_path, monkeypatch):
+    transformers = pytest.importorskip("transformers")
+    space, commits = recipe("commit_huggingface", tmp_path, monkeypatch)
+    config = transformers.LlamaConfig(
+        vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2
+    )
+    trainer = space["CommittingTrainer"](
+        transformers.AutoModelForCausalLM.from_config(config),
+        transformers.TrainingArguments(
+            str(tmp_path), max_steps=9, use_cpu=True, report_to="none", enable_jit_checkpoint=True
+        ),
+        train_dataset=[{"input_ids": torch.arange(16), "labels": torch.arange(16)}] * 64,
+        callbacks=[space["Commit"]()],
+    )
+    [jit] = [callback for callback in trainer.callback_handler.callbacks if hasattr(callback, "jit_manager")]
+    jit.jit_manager.is_checkpoint_requested = True  # as three seconds after SIGTERM
+    trainer.train()
+    assert commits == [["checkpoint-0"]]
+    trainer.save_model()
+    assert "model.safetensors" in commits[1]
