@@ -1,0 +1,149 @@
+"""Every command that the manual, a help text or a message gives is accepted as it is written."""
+
+import ast
+import re
+import shlex
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from unittest.mock import patch
+
+import click
+import pytest
+from manual import REPOSITORY, TEXTS
+
+from ringgossip.cli.app import COMMANDS, app
+from ringgossip.errors import UsageError
+
+_COMPUTED = "COMPUTED"  # stands for each `{...}` of an f-string
+_PLACEHOLDER = re.compile(r"^[A-Z_.]+$|COMPUTED|\$|\.\.\.|%s|\{")
+_SHELL_OPERATOR = re.compile(r"[()<>|&;]+")
+# These check combinations of flags in their body, and do nothing else before they connect to the peer.
+_CHECKED_IN_BODY = {"wait", "versions", "rollback", "artifacts", "withdraw"}
+
+
+class Connects(Exception):
+    """The command has accepted its arguments."""
+
+
+def inline_commands(text: str) -> Iterator[str]:
+    """Yield what follows `ringgossip` between backticks. With a flag, the manual may leave that word out."""
+    for span in re.findall(r"`([^`]+)`", text):
+        span = " ".join(span.split())
+        if found := re.match(r"(?:sudo |\w+=\S+ )*ringgossip (.+)", span):
+            yield found[1]
+        elif span.partition(" ")[0] in COMMANDS and " --" in span:
+            yield span
+
+
+def shell_commands(script: str) -> Iterator[str]:
+    script = script.replace("\\\n", " ")
+    yield from re.findall(r"\$\(ringgossip ([^()]+)\)", script)
+    yield from re.findall(r"(?m)(?:^|[|&;$] ) *(?:sudo |exec |\w+=\S+ )*ringgossip (.+)", script)
+
+
+def commands_of_manual() -> Iterator[tuple[str, str]]:
+    for page, text in TEXTS.items():
+        scripts = "".join(re.findall(r"(?ms)^ *```(?:bash|sh)\n(.*?)^ *```", text))
+        for line in (*shell_commands(scripts), *inline_commands(re.sub(r"```\w*", "", text))):
+            yield page, line
+
+
+def strings_in(node: ast.AST) -> Iterator[str]:
+    if isinstance(node, ast.JoinedStr):
+        yield "".join(part.value if isinstance(part, ast.Constant) else _COMPUTED for part in node.values)
+    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+        yield node.value
+    else:
+        for child in ast.iter_child_nodes(node):
+            yield from strings_in(child)
+
+
+def commands_of_messages() -> Iterator[tuple[str, str]]:
+    for path in (REPOSITORY / "ringgossip").rglob("*.py"):
+        source = path.read_text(encoding="utf-8")
+        for text in strings_in(ast.parse(source)) if re.search("ringgossip (?!import)", source) else ():
+            # Without backticks, a sentence may begin with our name too.
+            bare = (line for line in shell_commands(text) if line.partition(" ")[0] in COMMANDS)
+            for line in (*inline_commands(text), *bare):
+                yield path.name, line
+
+
+def words_of(line: str) -> list[str]:
+    lexer = shlex.shlex(
+        re.sub(r" 2>| \[.*?\]", lambda found: " >" * (">" in found[0]), line),
+        posix=True,
+        punctuation_chars=True,
+    )
+    lexer.whitespace_split = True
+    words = []
+    for word in lexer:
+        if _SHELL_OPERATOR.fullmatch(word) or word == f"--{_COMPUTED}":
+            break
+        words.append(word)
+    return words
+
+
+def parse(words: list[str]) -> None:
+    """Raise a usage error unless the command line takes these words. Placeholders may have any type."""
+    command, words = app, [word for word in words if word != "..."]
+    while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+        if _PLACEHOLDER.search(words[0]):
+            return
+        _, command, words = command.resolve_command(click.Context(command), words)
+    is_mention = not words or words[0].startswith("-")  # Prose may name only a command and some flags.
+    convert = click.Parameter.process_value
+
+    def lenient(parameter: click.Parameter, context: click.Context, value: object) -> object:
+        try:
+            return convert(parameter, context, value)
+        except click.MissingParameter:
+            raise
+        except click.BadParameter:
+            if isinstance(parameter.type, click.Path | click.File) or _PLACEHOLDER.search(str(value)):
+                return 1
+            raise
+
+    try:
+        with patch.object(click.Parameter, "process_value", lenient), suppress(click.exceptions.Exit):
+            context = command.make_context(command.name, list(words))
+            if command.name in _CHECKED_IN_BODY:
+                module = sys.modules[command.callback.__module__]
+                with patch.object(module, "local_client", side_effect=Connects), suppress(Connects), context:
+                    command.invoke(context)
+    except (click.MissingParameter, click.BadOptionUsage):
+        if not is_mention and words != [_COMPUTED]:
+            raise
+
+
+def mistake_in(line: str) -> str:
+    try:
+        parse(words_of(line))
+    except (click.UsageError, UsageError, ValueError) as error:
+        return repr(error)
+    return ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", [commands_of_manual, commands_of_messages])
+def test_every_given_command_parses(source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    given = sorted(set(source()))
+    assert len(given) > 150
+    wrong = [f"{place}: {line}: {mistake}" for place, line in given if (mistake := mistake_in(line))]
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "wait models --all",
+        "rollback models best",
+        "rollback models best --to last",
+        "gc --all",
+        "config list",
+    ],
+)
+def test_wrong_command_is_found(line: str) -> None:
+    assert mistake_in(line)
