@@ -179,3 +179,4 @@ def test_status_and_explain_name_the_awaited_holder() -> None:
     [note] = [found for found in query.problems(now) if found.code == "holders_awaited"]
     assert "trainer until" in note.message and "trainer until" in str(query.explain(KEY, "p1", now))
     assert not query.missing_copies(now)
+    assert query.count_short() == len(query.below_copies(now)) > 0

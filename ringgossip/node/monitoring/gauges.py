@@ -19,8 +19,8 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
     ours = query.certificate(engine.core.me)
     assert ours is not None
     states = Counter(member.state for member in query.recent_members(now))
-    ages = query.missing_copies(now)
-    below, oldest = len(ages), max(ages, default=0.0)
+    # Alerts use the age, so that leaves out the time for which repair awaits a holder.
+    below, oldest = query.count_short(), max(query.missing_copies(now), default=0.0)
     breakers = Counter(breaker.state for _, breaker in query.breakers(now))
     return {
         "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),

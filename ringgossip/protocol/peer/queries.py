@@ -157,6 +157,7 @@ class Queries(MemberQueries):
         self.has_receiver = m.unsent_versions.has_receiver
         self.expects_receiver = m.unsent_versions.expects_receiver
         self.missing_copies = m.repair.missing_copies
+        self.count_short = m.repair.count_short
         self.artifact = views.artifact_view
         self.artifacts = views.artifacts
         self.receipt = views.receipt

@@ -282,6 +282,11 @@ class Repair:
             now - item.overdue_since for kind in KINDS for item in self._short(kind, self._expected(kind))
         ]
 
+    def count_short(self) -> int:
+        """Return how many artifacts `missing_copies` covers, plus those whose holder is only awaited."""
+        expected = {kind: self._expected(kind) for kind in KINDS}
+        return sum(item.copies < expected[item.record.kind] for item in self._items.values())
+
     def _expected(self, kind: str) -> int:
         """Return the most copies to expect: what the cluster can hold; at least one, unless we are alone."""
         return (
