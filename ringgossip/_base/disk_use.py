@@ -11,6 +11,7 @@ class DiskUse:
     free: int
     evictable: int = 0  # the part of `free` that our own optional files still take
     is_plausible: bool = True  # False for a network volume that reports its provider's whole pool
+    wanted: int = 0  # the free bytes that a writer has asked for since the last reading
 
     @property
     def share(self) -> float:

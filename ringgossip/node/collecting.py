@@ -190,8 +190,15 @@ class Collector:
                 if here != sent:
                     await orders.send_all(json.dumps({"sources": here}).encode() + b"\n")
                     sent = here
+                if self._progress.get("paused"):
+                    await self._ask_for_room()
                 await trio.sleep(_DEBOUNCE)
                 await self._engine.events.changed(_POLL_SECONDS)
+
+    async def _ask_for_room(self) -> None:
+        request = partial(self._engine.store.request_free, self._settings.min_free_bytes)
+        with suppress(OSError, OperationFailed):
+            await self._engine.pools.copiers.call(request)
 
     def _databases(self) -> list[tuple[str, str, Record]]:
         """Return (origin, name, record) for each source database.

@@ -5,7 +5,7 @@
 - All copies are slowly rehashed (scrubbing), to find corruption that leaves those three unchanged. Scrubbing
   slows down during transfers, but never stops. A damaged copy is repaired from other peers.
 - A published file that the user deleted is reported to the core, which releases our copy once that is safe.
-- Spares, delta bases and the trash are deleted within seconds when the disk runs short.
+- Spares, delta bases and the trash are deleted within seconds when the disk runs short, or a writer asks.
 - Disk usage is reported to the core, which uses it to decide what this peer accepts.
 - A data folder that is not writable, or was removed, is reported for as long as the problem lasts.
 - Certificate expiry is reported in advance, because no peer accepts an expired certificate.
@@ -16,6 +16,7 @@ import random
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -123,8 +124,12 @@ class Housekeeping:
         counters = self._host.counters
         return counters.get("chunk_bytes_received", 0) + counters.get("chunk_bytes_sent", 0)
 
+    def _read_disk(self) -> DiskUse | None:
+        use = self._store.disk_use()
+        return None if use is None else replace(use, wanted=self._store.take_room_requests())
+
     async def _measure_disk(self) -> None:
-        use = await self._workers.call(self._store.disk_use)
+        use = await self._workers.call(self._read_disk)
         self._host.perform(self._disk_changed(use, trio.current_time()))
 
     async def _watch_folder(self) -> None:

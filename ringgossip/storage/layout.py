@@ -328,6 +328,9 @@ def _components(kind: str, origin: str, name: str, kept: int | None) -> tuple[li
 #
 # `statvfs` accounts for replicas, snapshots and the allocated blocks of partial files. The space that partial
 # files still need is reserved for them.
+#
+# The history counts as free space, but only the core may delete it. So a writer that lacks room calls
+# `request`, and tries again later. The next reading of the disk carries that request to `replicas/trash.py`.
 
 _TIGHT_FRACTION: Final = 0.7
 _MIN_FREE_FRACTION: Final = 0.1  # An estimate: spare files are deleted if less than this fraction is free.
@@ -355,6 +358,7 @@ class Space:
         self._promised: dict[bytes, tuple[int, Path]] = {}  # root -> its size and its file
         self.rules: Callable[[], DiskRules | None] = lambda: None  # the limits of `disk:` in effect
         self.trash: Callable[[], int] = lambda: 0  # bytes that count as free for those limits
+        self._wanted = 0
         self._lock = RLock()
 
     def reserve(
@@ -378,10 +382,39 @@ class Space:
                     return
                 if make_room is None or not make_room(needed - room):
                     break
+            self._request_more(needed - room)
         raise NoRoom(
             f"no room for {size} bytes below {self.folder}: {max(0, room)} can be used, "
             f"{self.min_free_bytes} must stay free; free some space (it will be retried)"
         )
+
+    def request(self, size: int) -> bool:
+        """Ask the history to make way for `size` bytes; return whether it will. Raises `OSError`.
+
+        It will not if they fit already, or would not fit even without any history.
+        """
+        with self._lock:
+            return self._request_more(size - self._room(but=b""))
+
+    def request_free(self, free: int) -> bool:
+        """Like `request`, for a writer with its own limit: ask that the disk has `free` bytes free."""
+        with self._lock:
+            return self._request_more(free - free_bytes(self.folder))
+
+    def _request_more(self, lacking: int) -> bool:
+        if not 0 < lacking <= self.trash():
+            return False
+        self._wanted = max(self._wanted, free_bytes(self.folder) + lacking)
+        return True
+
+    def take_requests(self) -> int:
+        """Return the free bytes that the largest request needs, and forget all requests.
+
+        A request that stayed would take as much history again, once its writer has used the room.
+        """
+        with self._lock:
+            wanted, self._wanted = self._wanted, 0
+        return wanted
 
     def move(self, root: bytes, path: Path, make_room: Callable[[int], bool] | None = None) -> None:
         """Transfer a root's reservation to the file at `path`; raises `NoRoom` like `reserve`."""
@@ -425,7 +458,7 @@ class Space:
     def is_tight(self, size: int = 0) -> bool:
         """Return whether over 70 % of the usable space is taken after `size` more bytes."""
         use = disk_use(self.folder)
-        return use is not None and use.used + size > _TIGHT_FRACTION * (
+        return use is not None and use.used - self.trash() + size > _TIGHT_FRACTION * (
             use.used + use.free - self.min_free_bytes
         )
 

@@ -185,6 +185,9 @@ class Store:
         self.move_source = partial(move_source, self._holdings, self._sources)
         self.release_sources = partial(release_sources, self._holdings)
         self.room = self._space.room
+        self.request_room = self._space.request
+        self.request_free = self._space.request_free
+        self.take_room_requests = self._space.take_requests
         self.set_tight = self._holdings.files.set_tight
         self.note_shared = self._holdings.files.note_shared
         self.may_adopt = self._strays.may_have

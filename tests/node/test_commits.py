@@ -391,3 +391,11 @@ def test_lost_data_folder_makes_no_committed_file_new(tmp_path, keeps_name):
         assert shown(b) == shown(successor)
 
     story(tmp_path)
+
+
+@on(a=TRAINER, b=PLAYER, heir=TRAINER | PLAYER)
+async def test_empty_commit_under_a_new_name_counts_the_copies_of_the_old_one(start, a, b, heir):
+    await commit(a, "best", rest=10)
+    await a.stop(cleanly=True)
+    receipt = await commit(heir, copies=1)
+    assert receipt.unchanged and "b" in receipt.holders

@@ -54,18 +54,21 @@ class Copies:
         """Replace the journal, durably."""
         write_atomic(self.journal, json.dumps(state).encode(), PRIVATE)
 
-    def make(self, files: Mapping[str, FileState], prefix: str) -> dict[str, FileState]:
+    def make(self, files: Mapping[str, FileState], prefix: str, first: int = 0) -> dict[str, FileState]:
         """Copy files durably, and return the state that each copy has. Also raises `ArtifactRefused`.
 
-        A file that does not fit gets no `copy`. One that has vanished since the scan is left out.
+        A file that does not fit gets no `copy`. One that has vanished since the scan is left out. To complete
+        a result, pass it again, with a `first` number that no copy has.
         """
         if not self.folder.exists():
             self.folder.mkdir(parents=True, exist_ok=True)
             sync_folder(self._store.data)
-        is_same_disk = self.folder.stat().st_dev == self._share.folder.stat().st_dev
-        next_save = sum(file.signature.size for file in files.values()) if is_same_disk else 0
-        copied = {}
-        for number, name in enumerate(sorted(files, key=lambda name: files[name].signature.size)):
+        next_save = self._next_save(files)
+        copied = {name: file for name, file in files.items() if file.copy}
+        names = sorted(
+            (name for name in files if name not in copied), key=lambda name: files[name].signature.size
+        )
+        for number, name in enumerate(names, first):
             source = self._share.folder / name
             target = self.folder / f"{prefix}-{number}-{source.name}"
             try:
@@ -78,6 +81,14 @@ class Copies:
                     raise
         self._sync([self.folder / file.copy for file in copied.values() if file.copy])
         return dict(sorted(copied.items(), key=lambda item: item[1].modified_ns))
+
+    def room_needed(self, files: Mapping[str, FileState]) -> int:
+        """Return the room with which `make` could complete its result."""
+        return sum(file.signature.size for file in files.values() if not file.copy) + self._next_save(files)
+
+    def _next_save(self, files: Mapping[str, FileState]) -> int:
+        is_same_disk = self.folder.stat().st_dev == self._share.folder.stat().st_dev
+        return sum(file.signature.size for file in files.values()) if is_same_disk else 0
 
     def _copy(self, name: str, file: FileState, target: Path, spare: int) -> FileState:
         source = self._share.folder / name

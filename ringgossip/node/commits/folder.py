@@ -34,6 +34,7 @@ from ringgossip.storage.published.sources import is_missing
 _SCAN_INTERVAL: Final = 1.0
 _MAX_SCAN_DUTY: Final = 0.05
 _MAX_PAUSE: Final = 30.0
+_ROOM_TIMEOUT: Final = 10.0  # The history makes way at the next reading of the disk.
 _NOT_COMMITTED: Final = "it has changed since the last commit"
 _LEFTOVER: Final = "it is from before the start, and the cluster has a later version; to send it, touch it"
 
@@ -137,11 +138,11 @@ class CommittedFolder:
             )
         if not (commit.files or commit.deleted):
             return Done(
-                commit, lambda: None if commits.waiting_in(scope) else commits.records_in(scope), warnings
+                commit, lambda: None if commits.waiting_in(scope) else self._current_in(scope), warnings
             )
         await self.sender.tidy()
         with self.sender.new_prefix() as prefix:
-            commit.files = await self._readers.call(partial(self.sender.copies.make, commit.files, prefix))
+            commit.files = await self._copy(commit.files, prefix, deadline)
             lacks_room = not all(file.copy for file in commit.files.values())
             if lacks_room:  # The last commit must not give way to one that may fail.
                 await self._await_copy(scope, deadline, "nothing is committed", commits.destroyed_by(commit))
@@ -161,12 +162,35 @@ class CommittedFolder:
         def records() -> list[Record] | None:
             staying = (commits.listed(name) for name in names if not commits.is_deleted(name))
             return (
-                None
-                if joined in commits.waiting
-                else list(filter(None, staying)) or commits.records_in(scope)
+                None if joined in commits.waiting else list(filter(None, staying)) or self._current_in(scope)
             )
 
         return Done(changes, records, warnings)
+
+    def _current_in(self, scope: str) -> list[Record]:
+        """Return the versions whose copies count for a commit without files of its own.
+
+        A machine that is back under a new name has signed none, so those of other authors stand in.
+        """
+        if ours := self._commits.records_in(scope):
+            return ours
+        kind = self.share.kind
+        names = sorted({record.name for record in self._query.listed(kind) if overlaps(scope, record.name)})
+        return list(filter(None, (self._query.latest(kind, name) for name in names)))
+
+    async def _copy(self, files: dict[str, FileState], prefix: str, deadline: float) -> dict[str, FileState]:
+        """Make the private copies. Ask the history for room only afterwards, because a reflink needs none."""
+        copies, store, call = self.sender.copies, self._engine.store, self._readers.call
+        copied = await call(partial(copies.make, files, prefix))
+        if all(file.copy for file in copied.values()):
+            return copied
+        needed = await call(partial(copies.room_needed, copied))
+        if not await call(partial(store.request_room, needed)):
+            return copied
+        with trio.move_on_at(min(deadline, trio.current_time() + _ROOM_TIMEOUT)):
+            while await call(store.room) < needed:
+                await trio.sleep(POLL)
+        return await call(partial(copies.make, copied, prefix, len(files)))
 
     def _require_possible(self, listing: Listing, commit: Commit) -> None:
         for name, why in listing.unreadable.items():

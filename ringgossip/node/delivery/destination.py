@@ -175,7 +175,10 @@ class Destination:
         if self._files is None:
             self._orders.locate()
             files = DeliveryFolder(
-                folder=self.folder, data=self._engine.store.data, node=self._engine.core.name
+                folder=self.folder,
+                data=self._engine.store.data,
+                node=self._engine.core.name,
+                request_room=self._engine.store.request_room,
             )
             files.adopt(one.planner.entries for one in self._all() if not one.planner.rules)
             self.planner.entries, self._files = files.ledger.entries, files

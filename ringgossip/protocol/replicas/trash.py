@@ -290,13 +290,13 @@ class Trash:
         yield Limit("the disk is short of space", self._room_on_disk(), lambda save: save.size)
 
     def _room_on_disk(self) -> float:
-        """Return how large the trash may be, so that a fifth stays free and a refused download fits."""
+        """Return how large the trash may be, so that a fifth stays free and a refused write fits."""
         if (disk := self._disk) is None:
             return inf
         refused = max((record.size for _, record, _ in self._context.transfer.progress.refused()), default=0)
-        for_fifth = disk.free - disk.evictable - _FREE_SHARE * (disk.used + disk.free)
+        for_writers = disk.free - disk.evictable - max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
         for_download = disk.free - self._rules.settings.disk.floor_bytes - refused
-        return max(0.0, self._size_at_reading + min(for_fifth, for_download))
+        return max(0.0, self._size_at_reading + min(for_writers, for_download))
 
     def _limits_of_keep(self, wall: float) -> Iterator[Limit]:
         reason = "`keep:` leaves no room for it"

@@ -5,7 +5,8 @@ for the steps of a delivery.
 """
 
 import contextlib
-from collections.abc import Iterable, Mapping, Sequence
+import errno
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,7 +28,11 @@ from ringgossip.storage.files.disk import in_step
 class DeliveryFolder:
     """One `folder:` of `deliver:`. Methods block and raise `OSError` or `OperationFailed`; use one thread."""
 
-    def __init__(self, *, folder: Path, data: Path, node: str) -> None:
+    def __init__(
+        self, *, folder: Path, data: Path, node: str, request_room: Callable[[int], bool] = lambda size: False
+    ) -> None:
+        """`request_room` is `Space.request` of the data folder."""
+        self._request_room = request_room
         self.folder = folder
         self.ledger = ledger = Ledger(ledger_file(folder, data))
         self._data = data
@@ -88,7 +93,27 @@ class DeliveryFolder:
         outcomes = in_step(batch.recovering(order, self._delivery(order, batch).run()) for order in orders)
         sidecars = self.ledger.entries.sidecars
         self._labels.add(path for order in orders for path in (order.path, *sidecars(order.path)))
+        with contextlib.suppress(OSError):
+            self._ask_for_room(orders, outcomes)
         return outcomes
+
+    def _ask_for_room(self, orders: Sequence[Order], outcomes: Sequence[bool | Exception]) -> None:
+        """Let the history make way for the retry of orders that have found its disk full.
+
+        A save needs room for all its files at once, although only one has hit the limit. If that is too much,
+        the orders may be independent, and one that can never fit must not hold up the others.
+        """
+        failed = [
+            (order.source.record.size, error)
+            for order, error in zip(orders, outcomes)
+            if isinstance(error, Exception)
+        ]
+        refused = [
+            size for size, error in failed if getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
+        ]
+        if refused and self.folder.stat().st_dev == self._data.stat().st_dev:
+            for needed in (sum(size for size, _ in failed), *refused):
+                self._request_room(needed)
 
     def _delivery(self, order: Order, batch: Batch) -> Delivery:
         return Delivery(

@@ -161,6 +161,7 @@ class LiveDatabases:
         for form in preferred:
             with contextlib.suppress(NoRoom, _NoEarlierFile):
                 return self._take(form, source, write, size, chunk_size, previous, still)
+        self.space.request(size)  # An overlay may fail, and is no copy. The next attempt should have room.
         return self._take(last_resort, source, write, size, chunk_size, previous, still)
 
     def _is_tight(self, before: bytes, size: int) -> bool:
