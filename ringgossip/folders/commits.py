@@ -1,13 +1,14 @@
 """A mirror with `commits: true`: what a commit contains, when it is signed, and when its deletions count.
 
 The program says when its save is complete, so nothing here looks at pauses, writers or usual files. A commit
-covers one *scope*: the folder, or a subfolder. It goes through these states:
+covers one *scope*: the folder, or a subfolder. `TRANSITIONS` has its states until it is signed as one save
+(`content/saves.py`). From then on its scope remembers it as `Sent`, and the cluster decides the rest:
 
-| state | until |
-|---|---|
-| waiting: copied, checked and stored | no earlier commit of its scope is in transit |
-| sent: signed as one save (`content/saves.py`) | other machines have all its files |
-| arrived | its deleted names have ended |
+| a signed commit is | while | the next commit | its deleted names |
+|---|---|---|---|
+| in transit | a node downloads it, or is about to | waits | stay |
+| stalled | no other machine has it, and none downloads it | is signed, and names its files | stay |
+| arrived | other machines have all its files | is signed | end |
 
 A commit is merged into the one that waits. So on a slow link each commit that starts does arrive, those in
 between are skipped, and the author keeps at most two. The driver stores `to_json` before it answers a commit.
@@ -16,6 +17,7 @@ between are skipped, and the author keeps at most two. The driver stores `to_jso
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from heapq import nlargest
 from itertools import filterfalse
 from typing import Any, Final, NamedTuple
@@ -32,6 +34,39 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 
 _NEXT_REQUEST: Final = 3.0  # seconds in which a node that downloads a commit goes on to its next file
+
+
+class State(Enum):
+    """How far a commit has got on its author."""
+
+    FOUND = auto()  # A scan has listed its changes.
+    WAITING = auto()  # It is copied and checked, and outlasts a restart.
+    SIGNING = auto()  # The driver publishes its files, so no later commit can join it.
+    MERGED = auto()  # The commit that was waiting has taken over its changes.
+    SIGNED = auto()
+    REFUSED = auto()  # Its changes count as uncommitted again.
+
+
+class Event(Enum):
+    """What happens to a commit."""
+
+    ADDED = auto()
+    JOINED = auto()  # It is added while another commit of its scope waits, and both fit into one save.
+    DUE = auto()  # It is the first of its scope, and nothing is in transit or another commit is behind it.
+    POSTPONED = auto()  # The peer cannot sign yet.
+    SIGNED = auto()
+    REFUSED = auto()  # It, or a commit that it builds on, cannot be stored or published.
+
+
+TRANSITIONS: Final = {
+    (State.FOUND, Event.ADDED): State.WAITING,
+    (State.FOUND, Event.JOINED): State.MERGED,
+    (State.WAITING, Event.DUE): State.SIGNING,
+    (State.WAITING, Event.REFUSED): State.REFUSED,
+    (State.SIGNING, Event.POSTPONED): State.WAITING,
+    (State.SIGNING, Event.SIGNED): State.SIGNED,
+    (State.SIGNING, Event.REFUSED): State.REFUSED,
+}
 
 
 class FileState(NamedTuple):
@@ -52,7 +87,16 @@ class Commit:
     files: dict[str, FileState]
     deleted: set[str]
     made_at: int = 0  # Unix milliseconds
-    is_being_signed: bool = False
+    state: State = State.FOUND
+
+    @property
+    def is_being_signed(self) -> bool:
+        """Whether the driver is publishing its files."""
+        return self.state is State.SIGNING
+
+    def advance(self, event: Event) -> None:
+        """Go to the next state. Raises `KeyError` if the event cannot happen in this one."""
+        self.state = TRANSITIONS[self.state, event]
 
 
 @dataclass(slots=True)
@@ -199,7 +243,8 @@ class Commits:
         self.committed |= commit.files
         self._forget(commit.deleted)
         commit.made_at = int(1000 * self._query.wall(now))
-        for last in self.waiting_in(commit.scope)[-1:]:
+        if waiting := self.waiting_in(commit.scope):
+            last = waiting[-1]
             files = {
                 name: file for name, file in last.files.items() if name not in commit.deleted
             } | commit.files
@@ -207,7 +252,9 @@ class Commits:
                 last.scope = min(last.scope, commit.scope, key=len)
                 last.files, last.made_at = files, commit.made_at
                 last.deleted = last.deleted.difference(files) | commit.deleted
+                commit.advance(Event.JOINED)
                 return last
+        commit.advance(Event.ADDED)
         self.waiting.append(commit)
         return commit
 
@@ -219,7 +266,7 @@ class Commits:
         return [sent for other, sent in self.sent.items() if overlaps(scope, other)]
 
     def take_due(self, now: float) -> list[Commit]:
-        """Return the commits to sign now. The driver calls `signed` or `refused` for each."""
+        """Return the commits to sign now. The driver calls `signed`, `postponed` or `refused` for each."""
         due = []
         for commit in self.waiting:
             first, *later = self.waiting_in(commit.scope)
@@ -227,7 +274,7 @@ class Commits:
                 continue
             is_full = any(other.scope == commit.scope for other in later)  # Commits must not pile up.
             if is_full or not self.is_in_transit(commit.scope, now):
-                commit.is_being_signed = True
+                commit.advance(Event.DUE)
                 due.append(commit)
         return due
 
@@ -260,6 +307,7 @@ class Commits:
 
     def signed(self, commit: Commit, now: float) -> None:
         """Note that all files of a commit have their records."""
+        commit.advance(Event.SIGNED)
         self.waiting.remove(commit)
         names = [*commit.files, *self.earlier(commit)]
         for other in self._sent_in(commit.scope):
@@ -276,10 +324,15 @@ class Commits:
             how = Replaced.BY_PATTERN if pattern_of(record.name) in patterns else otherwise
             sent.deleted[record.name] = record.life.published_at, how
 
+    def postponed(self, commit: Commit) -> None:
+        """Let a commit that could not be signed yet become due again."""
+        commit.advance(Event.POSTPONED)
+
     def refused(self, commit: Commit) -> None:
         """Make the changes of a commit uncommitted again, with those of the commits that build on it."""
         later = self.waiting[self.waiting.index(commit) :]
         for void in (other for other in later if overlaps(commit.scope, other.scope)):
+            void.advance(Event.REFUSED)
             self.waiting.remove(void)
             self._forget(void.files)
             self._seen.update(void.files, void.deleted)
@@ -401,7 +454,13 @@ class Commits:
             self.sent[scope] = Sent(row["names"], dict.fromkeys(row["names"]), deleted)
         for row in stored["waiting"]:
             self.waiting.append(
-                Commit(row["scope"], _read_files(row["files"]), set(row["deleted"]), row["made_at"])
+                Commit(
+                    row["scope"],
+                    _read_files(row["files"]),
+                    set(row["deleted"]),
+                    row["made_at"],
+                    State.WAITING,
+                )
             )
 
     def is_outdated(self, commit: Commit) -> bool:

@@ -109,7 +109,7 @@ class CommittedFolder:
         if not refusals:
             self._commits.signed(commit, self._clock())
         elif all(refusal.again for refusal in refusals):
-            commit.is_being_signed = False
+            self._commits.postponed(commit)
         else:
             self._commits.refused(commit)
         self._store()
