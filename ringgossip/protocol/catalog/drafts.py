@@ -94,6 +94,9 @@ def _is_offloaded(known: Record, draft: Draft) -> bool:
 def _of_amendment(known: Record, draft: Draft, life: Life) -> Life:
     """An amendment changes the terms, and keeps the times and the position of the publication."""
     before = known.life
+    if draft.root != known.root:
+        # `unpin` has waited behind a `publish`. The new version must not get the old one's lifetime or save.
+        life = before._replace(pinned=life.pinned)
     return life._replace(
         since=max(life.since, draft.life.since),
         # `withdraw --up-to` ends that part of the history too.
