@@ -26,7 +26,7 @@ _READY_SECONDS = 0.0005
 _COMPARE_SECONDS = 0.5  # to compare two databases; long enough for something else to happen meanwhile
 
 # A copy comes or goes, or one of our records is on disk.
-Change = core.Finalise | core.Drop | core.Evict | Published
+Change = core.Finalise | core.Drop | core.Evict | Published | core.Remember
 
 
 class DiskEffects:
@@ -138,6 +138,7 @@ class DiskEffects:
         self.disk.spent = effect.spent
 
     def _remember(self, effect: core.Remember) -> None:
+        self._before(effect)
         self.disk.put_flag(effect.key, effect.flag, effect.sequence)
         self.sync_soon()
 

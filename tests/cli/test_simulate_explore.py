@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 
 Captured = pytest.CaptureFixture[str]
 BUG = BUGS["no_epoch_is_signed"]
+SEED = 5  # the first whose story shows that bug
 
 
 def simulate(capsys: Captured, *arguments: object, code: int) -> dict[str, Any]:
@@ -38,13 +39,13 @@ def test_failure_is_printed_as_a_small_story_that_replays_it(
     capsys: Captured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     BUG.plant(monkeypatch)
-    [fault] = simulate(capsys, "--explore", "--seeds", f"{BUG.seed - 1}..{BUG.seed}", code=1)["faults"]
-    assert (fault["fault"], fault["seeds"]) == (BUG.fault, [BUG.seed])
+    [fault] = simulate(capsys, "--explore", "--seeds", f"{SEED - 1}..{SEED}", code=1)["faults"]
+    assert (fault["fault"], fault["seeds"]) == (BUG.fault, [SEED])
     story = yaml.safe_load(fault["yaml"])
-    assert len(story["workload"]) <= 3 < len(draw(BUG.seed)["workload"])
+    assert len(story["workload"]) <= 3 < len(draw(SEED)["workload"])
     assert len(story["peers"]) <= 2
     (tmp_path / "found.yaml").write_text(fault["yaml"])
-    again = simulate(capsys, tmp_path / "found.yaml", "--seed", BUG.seed, code=1)
+    again = simulate(capsys, tmp_path / "found.yaml", "--seed", SEED, code=1)
     assert again["hash"] == fault["hash"]
     assert [each["detail"] for each in again["promises"] if each["passed"] is False] == [fault["detail"]]
 
@@ -53,17 +54,17 @@ def test_interrupted_search_reports_unshrunk_failures_and_how_to_resume(
     capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def draw_until_interrupted(seed: int) -> dict[str, Any]:
-        if seed > BUG.seed:
+        if seed > SEED:
             raise KeyboardInterrupt
         return draw(seed)
 
     BUG.plant(monkeypatch)
     monkeypatch.setattr("ringgossip.simulation.explore.search.draw", draw_until_interrupted)
-    assert main(["simulate", "--explore", "--seeds", f"{BUG.seed}..99"]) == 130
+    assert main(["simulate", "--explore", "--seeds", f"{SEED}..99"]) == 130
     text = capsys.readouterr()
-    assert f"BROKEN  {BUG.fault} (seeds: {BUG.seed})" in text.out
+    assert f"BROKEN  {BUG.fault} (seeds: {SEED})" in text.out
     assert text.out.count("\n  - ") > 10
-    assert f"Resume with:  ringgossip simulate --explore --seeds {BUG.seed + 1}..99" in text.err
+    assert f"Resume with:  ringgossip simulate --explore --seeds {SEED + 1}..99" in text.err
 
 
 @pytest.mark.parametrize(

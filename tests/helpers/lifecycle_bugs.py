@@ -1,41 +1,40 @@
-"""Bugs in the lifecycle and in deliveries, each with a seed of the search that exposes it.
+"""Bugs that the simulator must catch. Each has a short story of its name in `tests/stories/planted/`.
 
-The seeds depend on `explore/drawing.py`. After changing it, `python tests/helpers/lifecycle_bugs.py` prints
-new ones.
+Loosen a check only while all of them are still caught.
 """
 
-import sys
 from collections.abc import Callable
-from itertools import count
 from typing import Any, NamedTuple
 
 import pytest
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.cutoffs import Cutoffs
-from ringgossip.folders import statements
+from ringgossip.folders.commits import Commits
 from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.catalog import authorship, delivered, retention_rules
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.pointing import Pointing
+from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.queries import Queries
+from ringgossip.protocol.replicas.awaiting import Awaiting
 from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.guard import Guard, Obstacle, Unmet
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.stragglers import Stragglers
-from ringgossip.simulation.explore.search import drawn, fault_of
-from ringgossip.simulation.sweep import run_seed
+from ringgossip.protocol.replicas.trash import Trash
 from ringgossip.simulation.users import delivery_folder
+from ringgossip.simulation.users.mirrored_saves import MirroredSaves
+from ringgossip.wire import codec
 
 
 class Bug(NamedTuple):
-    """`owner.name` is replaced by `wrap(original)`. `seed` then fails with `fault`."""
+    """`owner.name` is replaced by `wrap(original)`. Its story then fails with `fault`."""
 
-    seed: int
     fault: str
     owner: Any
     name: str
@@ -56,44 +55,46 @@ def overlooks(obstacle: Obstacle) -> Callable[[Any], Any]:
     return lambda original: lambda *arguments: None if (why := original(*arguments)) == obstacle else why
 
 
+def ignores_extended_messages(read: Any) -> Any:
+    def strictly(decoder: Any, data: bytes) -> Any:
+        message = read(decoder, data)
+        return codec.UnknownMessage(0) if len(data) > len(codec.encode(message)) else message
+
+    return strictly
+
+
 BUGS = {
     "ephemeral_pledges_suffice": Bug(
-        91,
         "nothing_lost: a lasting node relied on ephemeral nodes alone",
         Guard,
         "obstacle",
         overlooks(Unmet.ONLY_EPHEMERAL),
     ),
     "offload_ignores_the_root": Bug(
-        448,
         "nothing_lost: offload deleted a file that others had not verified",
         Guard,
         "original_obstacle",
         lambda original: lambda self, key, expires, root=None: original(self, key, expires),
     ),
     "future_file_time_is_believed": Bug(
-        104,
         "nothing_lost: a name expired too early",
         retention_rules,
         "position",
         lambda original: lambda record: (record.life.modified_ns // 10**6, *original(record)[1:]),
     ),
     "no_epoch_is_signed": Bug(
-        5,
         "epochs_kept: the last copy of an earlier database was removed",
         authorship,
         "with_epoch",
         lambda original: lambda known, draft, *more: draft,
     ),
     "earlier_epochs_are_not_offered": Bug(
-        32,
         "epochs_kept: a collector lacks games",
         EarlierVersions,
         "_offer",
         lambda original: lambda *arguments: [],
     ),
     "own_leftover_is_published": Bug(
-        254,
         "latest_counts: a leftover replaced a deliberate publication",
         Authorship,
         "_is_own_leftover",
@@ -101,14 +102,12 @@ BUGS = {
         without_undo=True,
     ),
     "expiry_hides_nothing": Bug(
-        203,
         "latest_counts: an expiry uncovered an earlier version",
         Catalog,
         "hides_older",
         returns(False),
     ),
     "scan_revives": Bug(
-        1072,
         "latest_counts: an artifact came back after its end",
         Authorship,
         "_same",
@@ -119,56 +118,48 @@ BUGS = {
         ),
     ),
     "expiry_cancels_every_download": Bug(
-        289,
         "slow_served: expiry cancelled every download of a series",
         Stragglers,
         "_may_finish",
         returns(False),
     ),
     "last_checkpoint_is_removed": Bug(
-        13,
         "slow_served: a node removed its last member of a series",
         Guard,
         "obstacle",
         overlooks(Claim.LAST_OF_SERIES),
     ),
     "pins_do_not_protect": Bug(
-        187,
         "reports_true: a pinned copy was removed",
         Guard,
         "obstacle",
         overlooks(Claim.PINNED),
     ),
     "pin_restores_nothing": Bug(
-        77,
         "reports_true: the author could not pin a file that it still has",
         Queries,
         "is_restorable",
         returns(False),
     ),
     "blocked_keep_is_not_reported": Bug(
-        11,
         "reports_true: `keep:` is exceeded, and `status` is silent",
         Retention,
         "problems",
         returns(()),
     ),
     "rename_ends_the_history": Bug(
-        130,
         "space_returns: a version that `versions` keeps was removed",
         PeerCore,
         "withdraw",
         lambda original: lambda self, ticket, key, now, renamed: original(self, ticket, key, now),
     ),
     "cutoffs_end_nothing": Bug(
-        21,
         "space_returns: `newest` leaves too many names",
         Cutoffs,
         "ends",
         returns(False),
     ),
     "cutoff_is_stored_only_with_its_checkpoint": Bug(
-        118,
         "latest_counts: the bucket brought back what had ended",
         Gaps,
         "lacking",
@@ -181,30 +172,27 @@ BUGS = {
         ),
     ),
     "inbox_forgets": Bug(
-        51, "folders_right: an inbox got the same content twice", delivered.Entry, "was_taken", returns(False)
+        "folders_right: an inbox got the same content twice", delivered.Entry, "was_taken", returns(False)
     ),
     "inbox_remembers_only_the_name": Bug(
-        168,
         "latest_counts: an inbox lacks new content",
         delivered.Entry,
         "was_taken",
         lambda original: lambda entry, record: bool(entry.taken),
     ),
     "pointer_does_not_wait": Bug(
-        9, "folders_right: a pointer came before its target", Pointing, "is_there", returns(True)
+        "folders_right: a pointer came before its target", Pointing, "is_there", returns(True)
     ),
     "pointer_holds_nothing": Bug(
-        102, "folders_right: the target of a pointer was removed", delivered.Entries, "pointers", returns([])
+        "folders_right: the target of a pointer was removed", delivered.Entries, "pointers", returns([])
     ),
     "flat_path_follows_the_latest_author": Bug(
-        24,
         "folders_right: a flat path left its living author",
         Choice,
         "_first_living",
         lambda original: lambda self, listed, *more: listed,
     ),
     "by_node_gets_only_the_version_that_counts": Bug(
-        30,
         "folders_right: `by_node` lacks an author's file",
         Choice,
         "rivals",
@@ -216,11 +204,45 @@ BUGS = {
             ]
         ),
     ),
-    "save_is_published_without_partners": Bug(
-        8, "saves_whole: a save is torn", statements, "pack_save", returns({})
+    "previous_version_is_not_kept": Bug(
+        "nothing_lost: the previous version of a shared model was removed",
+        RetentionRules,
+        "_allows_undo",
+        returns(False),
     ),
+    "history_is_not_kept": Bug(
+        "nothing_lost: a version did not stay in the history",
+        RetentionRules,
+        "_allows_history",
+        returns(False),
+    ),
+    "mirror_keeps_no_history": Bug(
+        "nothing_lost: a version did not stay in the history", Trash, "takes", returns(False)
+    ),
+    "lifetime_is_halved": Bug(
+        "nothing_lost: a version has a lifetime that no user gave",
+        RetentionRules,
+        "_terms",
+        lambda original: lambda *arguments: original(*arguments)._replace(lifetime=10),
+    ),
+    "keep_only_warns": Bug(
+        "space_returns: `keep:` is exceeded, and nothing is in the way",
+        Guard,
+        "obstacle",
+        returns(Unmet.ONLY_EPHEMERAL),
+    ),
+    "commit_deletes_nothing": Bug(
+        "saves_whole: a folder is not a committed state", Commits, "ends", returns([])
+    ),
+    "mirror_sends_nothing": Bug(
+        "saves_whole: the last whole save is not delivered",
+        MirroredSaves,
+        "scanned",
+        lambda original: lambda *arguments: original(*arguments)[:0],
+    ),
+    "absent_holder_is_replaced_at_once": Bug("no_needless_copy", Awaiting, "holders", returns([])),
+    "fields_of_a_newer_release_are_refused": Bug("L1", codec.Decoder, "read", ignores_extended_messages),
     "rewritten_log_is_appended_to": Bug(
-        180,
         "folders_right: a log is not what its author wrote",
         delivery_folder,
         "may_append",
@@ -231,15 +253,3 @@ BUGS = {
         ),
     ),
 }
-
-
-def first_seed(bug: Bug) -> int:
-    """Return the first seed that exposes a bug."""
-    with pytest.MonkeyPatch.context() as patch:
-        bug.plant(patch)
-        return next(seed for seed in count(1) if fault_of(run_seed(drawn(seed), seed)) == bug.fault)
-
-
-if __name__ == "__main__":
-    for name in sys.argv[1:] or BUGS:
-        print(name, first_seed(BUGS[name]), flush=True)

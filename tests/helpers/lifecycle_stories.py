@@ -11,6 +11,7 @@ from ringgossip.simulation.node import Node
 from ringgossip.simulation.stories.lifecycle_tasks import Users
 from ringgossip.simulation.stories.running import Run, Runner
 from ringgossip.simulation.stories.schema import story_of
+from ringgossip.simulation.stories.story import Story
 from ringgossip.simulation.users.chores import Chores
 from ringgossip.simulation.users.user import User
 from ringgossip.simulation.world import World
@@ -51,13 +52,18 @@ def short(record: Record) -> str:
     return f"{record.origin}/{record.name}@{record.sequence}"
 
 
-def play(text: str, seed: int = 1) -> Ending:
-    """Run a story, and require that every guarantee holds."""
+def short_story(text: str) -> Story:
     usual = {"seeds": "all", "settings": SETTINGS, "copies": 2, "safety": 40, "network": {"latency": 0.02}}
-    story = story_of(
+    return story_of(
         usual | {"promises": {"eventually": {"guarantees": 120, "L1": 120}}} | yaml.safe_load(text)
     )
+
+
+def play(text: str, seed: int = 1, *, wrong_groupings: int = 0) -> Ending:
+    """Run a story, and require that every guarantee holds, and that a mirror guesses no worse than stated."""
+    story = short_story(text)
     runner = Runner(story, seed, story.plan())
     run = runner.tell()
     assert run.passed, run.crash or [each.detail for each in run.promises if each.broken]
+    assert run.measures.get("wrong_groupings", 0) <= wrong_groupings, "a save was grouped wrongly"
     return Ending(run, runner.world, runner.users)

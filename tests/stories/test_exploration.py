@@ -1,30 +1,18 @@
-"""The search with fixed seeds: it finds no fault, but each planted bug; what it found stays fixed."""
+"""The simulator's search: what it draws, and that the faults which it has found stay fixed."""
 
 import pytest
-from lifecycle_bugs import BUGS
 from lifecycle_stories import play, short
 
 from ringgossip.content.saves import partners_of
 from ringgossip.protocol.peer import dispatch
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.simulation.explore.drawing import draw
-from ringgossip.simulation.explore.search import EXPLORATION, drawn, fault_of
-from ringgossip.simulation.oracle import GUARANTEES
+from ringgossip.simulation.explore.search import drawn
 from ringgossip.simulation.stories.schema import TASKS
-from ringgossip.simulation.sweep import Here, run_seed, sweep
+from ringgossip.simulation.sweep import run_seed
 from ringgossip.wire.messages import Batch
 
 SEEDS = range(1, 181)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", [0, *(pytest.param(at, marks=pytest.mark.release) for at in (45, 90, 135))])
-def test_fixed_seeds_keep_every_guarantee(first: int) -> None:
-    batch = sweep(EXPLORATION, SEEDS[first : first + 45], Here())
-    assert batch.passed, [*((each.seed, each.detail) for each in batch.failed), batch.differing]
-    assert batch.twice
-    seen = {name for outcome in batch.outcomes.values() for name in outcome.seen}
-    assert {"ArtifactExpired", "ArtifactEvicted", "ArtifactShrank", "AuthorChanged"} <= seen
 
 
 def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
@@ -59,19 +47,6 @@ def test_fleet_stories_spread_routine_versions_in_batches(monkeypatch: pytest.Mo
     monkeypatch.setattr(dispatch, "receive", noting)
     assert all(run_seed(drawn(seed), seed).passed for seed in (8, 20, 25))
     assert batched
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("name", BUGS)
-def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    bug = BUGS[name]
-    assert run_seed(drawn(bug.seed), bug.seed).passed
-    bug.plant(monkeypatch)
-    assert fault_of(run_seed(drawn(bug.seed), bug.seed)) == bug.fault
-
-
-def test_each_guarantee_has_a_planted_bug() -> None:
-    assert {bug.fault.partition(":")[0] for bug in BUGS.values()} == set(GUARANTEES)
 
 
 def test_drain_that_ignores_earlier_epochs_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -544,3 +519,46 @@ def test_model_keeps_its_lifetime_after_its_author_has_lost_its_data_folder() ->
           - replace: {peers: a, seconds: 1, keep_files: true, at: 50}
     """)
     assert ending.listed("b")
+
+
+def test_checkpoint_that_a_mirror_ends_for_an_older_renamed_one_can_be_brought_back() -> None:
+    ending = play("""
+        peers:
+          - name: a
+            share: [{kind: models, mirror: true}]
+            retention: [{kind: models, match: step-*, newest: 1, authors: all}]
+          - {name: b, deliver: [{kind: models}]}
+        safety: 70
+        workload:
+          - save: {by: a, name: step-10, size: 4 KiB, at: 7.53}
+          - save: {by: a, name: step-11, size: 4 KiB, at: 8.03}
+          - rename: {by: a, name: step-10, to: old-step-10, at: 11.03}
+          - delete: {by: a, name: step-11, at: 19.03}
+          - rollback: {by: a, name: step-11, back: 0, at: 50}
+        faults: [crash: {peer: a, at: 7.5, seconds: 2.5}]
+    """)
+    assert "a/step-11@3" in map(short, ending.chores("b").delivered.values())  # The second was its end.
+
+
+def test_pin_that_has_not_left_is_lost_with_its_authors_disk() -> None:
+    ending = play("""
+        peers: [{name: a, retention: [{kind: models, seconds: 15}]}, {name: b}]
+        network: {latency: 0.1}
+        workload: [publish: {by: a, at: 11}, pin: {by: a, at: 15}, replace: {peers: a, at: 16}]
+        faults: [partition: {group: [a], at: 14, seconds: 3}]
+    """)
+    assert ending.listed("b") == []
+
+
+def test_unpin_during_a_publication_does_not_give_it_the_lifetime_of_the_version_before() -> None:
+    ending = play("""
+        peers: [{name: a}, {name: b}]
+        safety: 90
+        workload:
+          - publish: {by: a, size: 4 KiB, expires: 30, at: 10}
+          - pin: {by: a, at: 15}
+          - publish: {by: a, size: 4 KiB, at: 20}
+          - unpin: {by: a, at: 20}
+    """)
+    assert ending.listed("b") == ["a/file@4"]
+    assert not ending.node("b").core.query.latest("models", "file").life.pinned

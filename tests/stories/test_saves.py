@@ -5,6 +5,7 @@ import yaml
 from lifecycle_stories import Ending, play, short
 
 from ringgossip.errors import ConfigError
+from ringgossip.folders import statements
 from ringgossip.folders.mirror.holds import Holds
 from ringgossip.simulation.stories.schema import story_of
 
@@ -31,8 +32,18 @@ def test_reader_keeps_the_last_whole_save_of_a_killed_program() -> None:
 
 def test_save_that_leaves_beside_a_cut_file_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Holds, "update", lambda holds, now: None)
-    with pytest.raises(AssertionError, match="a file of an unfinished save was delivered"):
+    with pytest.raises(AssertionError, match="grouped wrongly"):
         play(KILLED)
+
+
+def test_save_that_is_published_without_partners_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = f"""
+        {PEERS}
+        workload: [checkpoints: {{{IN_PLACE}, saves: 1}}]
+    """
+    play(story)
+    monkeypatch.setattr(statements, "pack_save", lambda *_, **__: {})
+    assert play(story, wrong_groupings=1).run.measures["wrong_groupings"] == 1
 
 
 @pytest.mark.parametrize(("skip", "pointer"), [("false", "a/latest@3"), ("true", "a/latest@2")])
@@ -143,7 +154,8 @@ def test_saves_from_before_the_start_teach_what_a_cut_file_holds() -> None:
 
 def test_last_file_of_a_save_names_those_that_left_before_a_restart() -> None:
     files = 'files: ["a{n}", "b{n}", "c{n}", "d{n}"], pointer: p, size: 64 KiB, chunk_size: 16 KiB'
-    ending = play(f"""
+    ending = play(
+        f"""
         peers:
           - {{name: a, share: [{{kind: models, mirror: true}}]}}
           - {{name: b, deliver: [{{kind: models}}], down: 15 KB/s}}
@@ -152,7 +164,9 @@ def test_last_file_of_a_save_names_those_that_left_before_a_restart() -> None:
           - checkpoints: {{by: a, {files}, at: 22.68, every: 12, writing: 0.1, pause: 2.5}}
           - kill: {{by: a, at: 53.22, seconds: 8, skip: true}}
         faults: [{{crash: {{peer: a, at: 71.3, seconds: 2}}}}]
-    """)
+    """,
+        wrong_groupings=2,
+    )
     assert {"a/d3@1", "a/p@2"} <= set(delivered(ending))
 
 

@@ -1,6 +1,6 @@
 """Show the oracle what happens in a world: every disk, every signed record, every deletion."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from ringgossip.config.settings import Quota
 from ringgossip.content.record import ArtifactKey, Record
@@ -26,11 +26,12 @@ from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.oracle.folders import Folder
 from ringgossip.simulation.oracle.history import require_history
-from ringgossip.simulation.oracle.ledger import Cause, Machine
+from ringgossip.simulation.oracle.ledger import Asked, Cause, Machine
 from ringgossip.simulation.oracle.outcome import Outcome
 from ringgossip.simulation.oracle.safety import BUCKET, Oracle, Violation
 from ringgossip.simulation.oracle.saves import CommitView, ReaderView, SaveHistory
 from ringgossip.simulation.oracle.slow_nodes import Downloads
+from ringgossip.simulation.oracle.terms import require_terms
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import USER_FOLDER, World
 
@@ -40,13 +41,15 @@ _TOLERATED_SKEW = 600.0  # The cluster ignores a clock that is further off.
 class Witness:
     """Feeds one oracle. Its methods raise `Violation` when a guarantee is broken."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, filled: Collection[int] = ()) -> None:
+        """`filled` has the peers whose disks the story fills."""
+        self._filled = filled
         self._world = world
         self.oracle = Oracle(world.games)
         self.outcome = Outcome(self.oracle)
         self.histories: list[SaveHistory] = []
-        # By ticket: why a record was requested, the `versions` given, and the records that its node knew.
-        self._asked: dict[int, tuple[Cause, int | None, list[Record]]] = {}
+        # By ticket: what was requested, and the records that its node knew.
+        self._asked: dict[int, tuple[Asked, list[Record]]] = {}
         self._rollbacks: dict[ArtifactKey, list[Record]] = {}  # what the node knew at its last rollback
         self._receiving: dict[tuple[int, bytes], Record] = {}  # by node and content
         self._downloads: dict[int, Downloads] = {}
@@ -134,7 +137,10 @@ class Witness:
             machine.stores = [kind for kind in kinds if kind in machine.reads]
         if node.core is not None:
             machine.running, machine.unlisted = True, node.core.query.unlisted
-            machine.is_short_of_room = node.core.query.disk() is not None or spec.rules.quota != Quota()
+        is_limited = disk.times.capacity is not None or spec.rules.quota != Quota()
+        machine.is_short_of_room = is_limited or node.index in self._filled
+        machine.is_enrolled = not spec.joined
+        machine.has_wrong_clock = node.clock.offset + node.clock.wall_offset != 0
         return machine
 
     # --- saves ------------------------------------------------------------------------------------
@@ -147,8 +153,6 @@ class Witness:
         here = oracle.machines[node.name]
         folder.was_limited |= "models" in here.keeps or self._world.specs[node.index].reads is not None
         judged = [history for history in self.histories if history.is_judged and history.author != node.name]
-        for history in judged:
-            history.note_pause(self._world.now)
         is_reader = "models" in here.reads and not folder.was_limited
         return (
             [(CommitView if history.commits else ReaderView)(oracle, folder, history) for history in judged]
@@ -156,11 +160,11 @@ class Witness:
             else []
         )
 
-    def swapped_in(self, node: Node, record: Record, *, is_reported: bool) -> None:
-        """Judge a delivery once its batch is in place. `is_reported`: `status` warns of its path."""
+    def swapped_in(self, node: Node, record: Record) -> None:
+        """Judge a delivery once its batch is in place."""
         for view in self._views(node):
             if view.is_of_program(record):
-                view.require_whole(record, is_reported=is_reported)
+                view.require_whole(record)
 
     def undelivered(self, node: Node, record: Record) -> None:
         """Judge the removal of a delivery."""
@@ -175,11 +179,18 @@ class Witness:
             for view in self._views(node) if node.running else ():
                 yield from view.violations()
 
+    def wrong_groupings(self) -> int:
+        """Return how many saves without a commit a reader has seen in part, or lacks in the end."""
+        for node in self._world.nodes:
+            for view in self._views(node) if node.running else ():
+                view.note_end()
+        return sum(len(history.misgrouped) for history in self.histories)
+
     # --- records ----------------------------------------------------------------------------------
 
-    def asks(self, node: Node, ticket: int, cause: Cause, versions: int | None = None) -> None:
+    def asks(self, node: Node, ticket: int, asked: Asked) -> None:
         """Note why the publication, withdrawal or pin with this ticket is requested."""
-        self._asked[ticket] = cause, versions, list(node.disk.records.values())
+        self._asked[ticket] = asked, list(node.disk.records.values())
 
     def rolls_back(self, node: Node, key: ArtifactKey) -> None:
         """Note that a user requests a rollback, which the core publishes under a ticket of its own."""
@@ -188,29 +199,29 @@ class Witness:
 
     def _persisted(self, node: Node, answer: Published) -> None:
         record, oracle = answer.record, self.updated_oracle()
-        cause, versions, known = self._asked.get(answer.ticket, (Cause.PEER, None, []))
+        asked, known = self._asked.get(answer.ticket, (Asked(), []))
         times = (
             one.life.published_at
             for one in oracle.ledger.signed.get(record.key, ())
             if one.root == record.root
         )
         is_rollback = "rollback_of" in record.metadata and not record.withdrawn
-        if cause is Cause.PEER and is_rollback and record.life.published_at not in times:
-            cause, known = Cause.USER, self._rollbacks.get(record.key, [])
-        oracle.signed(record, cause, versions)
-        for history in self.histories if cause is not Cause.PEER else ():
-            history.note_sent(record.root, self._world.now, is_draining=oracle.is_draining(node.name))
+        if asked.cause is Cause.PEER and is_rollback and record.life.published_at not in times:
+            asked, known = Asked(Cause.USER), self._rollbacks.get(record.key, [])
+        oracle.signed(record, asked)
+        if not record.withdrawn:
+            require_terms(oracle, record, asked)
         # Offloading an unchanged file only marks it, and must not displace another author's later version.
         is_unchanged = any((earlier.key, earlier.root) == (record.key, record.root) for earlier in known)
         is_only_marked = record.life.offloaded and is_unchanged
-        if cause is Cause.USER and not record.withdrawn and not is_only_marked:
+        if asked.cause is Cause.USER and not record.withdrawn and not is_only_marked:
             oracle.ledger.prefer(record, known)
 
     def _answered(self, node: Node, answer: Published) -> None:
         """Count a `publish` of an unchanged file as a deliberate publication too."""
-        cause, _, known = self._asked.pop(answer.ticket, (Cause.PEER, None, []))
+        asked, known = self._asked.pop(answer.ticket, (Asked(), []))
         publication = self._world.publications.get(answer.ticket)
-        if answer.unchanged and cause is Cause.USER and publication is not None and publication.revive:
+        if answer.unchanged and asked.cause is Cause.USER and publication is not None and publication.revive:
             self.oracle.ledger.prefer(answer.record, known)
 
     # --- copies -----------------------------------------------------------------------------------

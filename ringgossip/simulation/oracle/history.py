@@ -21,7 +21,10 @@ def require_history(oracle: Oracle, name: str, record: Record) -> None:
 
 
 def _is_promised(ledger: Ledger, record: Record) -> bool:
+    """Return whether a shared folder wrote this version and all later ones, and its user has ended none."""
     versions = [ledger.version_of[later] for later in ledger.since(record) if not later.withdrawn]
-    is_shared = all(version.records[0].life.undoable and version.versions[1] is None for version in versions)
-    has_rule = matching(ledger.rules.get(record.origin, ()), record.key) or ledger.may_be_aged(record)
-    return is_shared and not has_rule and not ledger.is_withdrawn(record, Cause.USER, Cause.RENAMED)
+    if record.kind not in ("models", "npz") or not all(version.asked.is_shared for version in versions):
+        return False
+    if any(rule.versions or rule.newest for rule in matching(ledger.rules[record.origin], record.key)):
+        return False  # The user has chosen how much stays.
+    return not ledger.may_be_aged(record) and not ledger.is_withdrawn(record, Cause.USER, Cause.RENAMED)

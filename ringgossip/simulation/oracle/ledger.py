@@ -27,6 +27,19 @@ class Cause(Enum):
     PEER = auto()  # the peer's own decision: an amendment, an expiry, a republication
 
 
+@dataclass(frozen=True, slots=True)
+class Asked:
+    """What the story asked for. Expectations come from here, and not from the record that results."""
+
+    cause: Cause = Cause.PEER
+    versions: int | None = None
+    lifetime: int = 0
+    rules: Sequence[RetentionRule] = ()  # the author's, at that moment
+    is_shared: bool = False  # The file was found in a shared folder, or committed there.
+    is_committed: bool = False
+    offloads: bool = False
+
+
 @dataclass(slots=True)
 class Machine:
     """What the oracle sees of one machine, or of the bucket, at one moment."""
@@ -44,6 +57,8 @@ class Machine:
     collects: bool = False
     is_short_of_room: bool = False  # A story has limited its disk or its quota.
     limits_history: bool = False  # A story has set `history_bytes`.
+    is_enrolled: bool = False  # It is a member without a token.
+    has_wrong_clock: bool = False
     behind: float = 0.0  # seconds by which its wall clock is late
     reads: Collection[str] = ()  # the kinds that it may read
     takes: Collection[str] = ()  # the kinds of which it wants everything
@@ -64,12 +79,21 @@ class Version:
     """One publication, with the records that amended or republished it."""
 
     records: list[Record]
-    cause: Cause
+    asked: Asked
     at: float  # when it was signed, in true Unix seconds
     versions: tuple[int, int | None]  # how many versions holders keep: at least, at most; None: not set yet
     series: RetentionRule | None  # the rule with `newest` under which it was published
     beats: set["Version"] = field(default_factory=set)  # the versions that must not count while it stands
     receivers: dict[str, bool] = field(default_factory=dict)  # who has held it -> whether that one is lasting
+
+    @property
+    def cause(self) -> Cause:
+        return self.asked.cause
+
+    @property
+    def keeps_previous(self) -> bool:
+        """Whether holders owe the user one step back from this version, or from its end in a mirror."""
+        return self.asked.is_shared and self.key.kind == "models" and self.versions[1] != 1
 
     @property
     def key(self) -> ArtifactKey:
@@ -130,10 +154,9 @@ class Ledger:
 
     # --- publications -----------------------------------------------------------------------------
 
-    def sign(
-        self, record: Record, cause: Cause, rules: Sequence[RetentionRule], versions: int | None
-    ) -> None:
-        """Enter a new record. `versions` is the number that the user gave on the command line."""
+    def sign(self, record: Record, asked: Asked, rules: Sequence[RetentionRule]) -> None:
+        """Enter a new record. `rules` are those that its author has now."""
+        cause = asked.cause
         self.signed.setdefault(record.key, {})[record] = cause
         if record.withdrawn:
             return
@@ -143,9 +166,9 @@ class Ledger:
             same[-1].records.append(record)
             self.version_of[record] = same[-1]
             return
-        numbers = [versions, *(rule.versions for rule in matching(rules, record.key))]
+        numbers = [asked.versions, *(rule.versions for rule in matching(rules, record.key))]
         kept = next((number for number in numbers if number is not None), None)
-        version = Version([record], cause, self.now, (kept or 1, kept), series_of(rules, record.key))
+        version = Version([record], asked, self.now, (kept or 1, kept), series_of(rules, record.key))
         if "rollback_of" in record.metadata:  # It inherits the terms of the version that it replaces.
             version.versions = 1, max(self.max_versions(one) for one in self.named(record.key))
         if cause is Cause.FOUND:
@@ -183,6 +206,10 @@ class Ledger:
         """Return how many versions a holder may keep; a later rule may set what was left open."""
         rules = matching(self.rules.get(version.key.origin, ()), version.key)
         return version.versions[1] or max((rule.versions or 1 for rule in rules), default=1)
+
+    def was_shared(self, key: ArtifactKey) -> bool:
+        """Return whether a folder has shared a model's name, so that holders may keep one step back."""
+        return key.kind == "models" and any(version.asked.is_shared for version in self.named(key))
 
     def since(self, record: Record) -> list[Record]:
         """Return this record and those that follow it, by number or in time: a new data folder mixes them."""

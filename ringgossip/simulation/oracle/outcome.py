@@ -209,9 +209,11 @@ class Outcome:
                 continue  # A later file's expiry does not end these.
             is_expired = here.unlisted(newest) == "expired" and len(self._running()) > 1
             is_overdue = 0 < newest.expires_at < ledger.now - ledger.slack - here.behind
-            if is_overdue and not shown.explains_expiry:
+            if is_overdue and shown.explains_expiry and self._can_confirm_time(here):
+                yield Violation("space_returns", "a lifetime has passed, and nothing is in the way", what)
+            elif is_overdue and not shown.explains_expiry:
                 yield Violation("reports_true", "a lifetime has passed, and `status` is silent", what)
-            elif is_expired and held[-1] in ledger.rotated and newest.life.undoable:
+            elif is_expired and held[-1] in ledger.rotated and ledger.was_shared(key):
                 if self._has_later_end(here, newest) and not self._may_be_leased(here, key):
                     yield Violation("space_returns", "more than one ended checkpoint stays", what)
             elif is_expired and self._has_newer(here, held[-1]):
@@ -219,7 +221,7 @@ class Outcome:
             if newest.life.pinned or here.unlisted(newest) or self._may_be_leased(here, key):
                 continue
             versions = max(ledger.max_versions(ledger.version_of[one]) for one in held)
-            if held[-1].life.undoable:
+            if ledger.was_shared(key) and self._may_keep_previous(held[-1]):
                 versions = max(versions, 2)
             roots = {one.root for one in held if not one.life.offloaded}
             # A holder keeps what it has served from its history for ten minutes, which outlast the story.
@@ -230,8 +232,29 @@ class Outcome:
             if KINDS[key.kind].has_games and self._redundant(held) > 2 * (versions - 1):
                 yield Violation("space_returns", "a predecessor without games of its own stays", what)
         for kind, limit in here.keeps.items():
-            if limit is not None and counted[kind] > limit and not shown.explains_keep:
+            if limit is None or counted[kind] <= limit:
+                continue
+            if not shown.explains_keep:
                 yield Violation("reports_true", "`keep:` is exceeded, and `status` is silent", here.name)
+            elif all(self._can_be_evicted(here, record) for record in here.held if record.kind == kind):
+                yield Violation("space_returns", "`keep:` is exceeded, and nothing is in the way", here.name)
+
+    def _may_keep_previous(self, record: Record) -> bool:
+        """Return False if the user asked for exactly one version. A rollback has no terms of its own."""
+        return "rollback_of" in record.metadata or self._ledger.version_of[record].versions[1] != 1
+
+    def _can_confirm_time(self, here: Machine) -> bool:
+        """Return whether the story has left all clocks right, and another enrolled member running."""
+        running = self._running()
+        has_witness = any(other.is_enrolled for other in running if other is not here)
+        return has_witness and not any(machine.has_wrong_clock for machine in running)
+
+    def _can_be_evicted(self, here: Machine, record: Record) -> bool:
+        """Return whether enough lasting nodes want a version, and no folder or collector here needs it."""
+        absent = {here.name, record.origin, *self._oracle.leaving}
+        lasting = (other for other in self._running() if other.lasting and other.name not in absent)
+        is_read = here.collects or self.folders[here.name].rule(record.kind, record.name) is not None
+        return not is_read and sum(other.wants_all(record.kind) for other in lasting) >= here.copies
 
     def _may_be_leased(self, here: Machine, key: ArtifactKey) -> bool:
         """Return whether a node may keep an older version for a user; from the bucket, also for others."""
@@ -246,7 +269,8 @@ class Outcome:
         series = [other for other in known if (other.origin, other.series) == (end.origin, end.series)]
         last = max(series, key=lambda other: other.life.position)
         after = end.life.published_at + 1000 * self._ledger.slack
-        ends = (other for other in series if other.withdrawn and other.life.undoable)
+        rotated = {record.key for record in self._ledger.rotated}
+        ends = (other for other in series if other.withdrawn and other.key in rotated)
         return not here.unlisted(last) and any(other.life.published_at > after for other in ends)
 
     def _has_newer(self, here: Machine, record: Record) -> bool:

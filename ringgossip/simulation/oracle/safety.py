@@ -1,14 +1,12 @@
 """The guarantees that hold at every moment: each deletion, answer and delivery is judged when it happens."""
 
-import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import dropwhile
 
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import is_committed
 from ringgossip.kinds import KINDS
-from ringgossip.simulation.oracle.ledger import Cause, Ledger, Machine, Version, is_safe, matching
+from ringgossip.simulation.oracle.ledger import Asked, Cause, Ledger, Machine, Version, is_safe, matching
 
 BUCKET = "the bucket"
 UNCOVERED = "an expiry uncovered an earlier version"
@@ -31,10 +29,6 @@ def label(record: Record) -> str:
     return f"{record.key.text}@{record.sequence}"
 
 
-def _step(name: str) -> list[int]:
-    return [int(digits) for digits in re.findall(r"\d+", name)]
-
-
 class Oracle:
     """Judges what the nodes do. Call `observe` before any other method, whenever time has passed."""
 
@@ -45,6 +39,7 @@ class Oracle:
         self.has_collectors = False  # now, or earlier
         self.pins: set[tuple[str, ArtifactKey]] = set()  # acknowledged, by machine
         self.protected: set[ArtifactKey] = set()  # Their authors pinned them, so they must stay listed.
+        self.ever_pinned: set[ArtifactKey] = set()  # by their authors, whatever the answer
         self.fetched: set[tuple[str, str]] = set()  # (machine, name) of each `wait` and `rollback`
         self.hashed: set[tuple[str, bytes]] = set()  # (machine, content) of each verification
         self.offloaded: set[Version] = set()
@@ -89,6 +84,12 @@ class Oracle:
         """Forget what was stored in a data folder that is now empty."""
         self.ledger.wiped_at[name] = self.ledger.now
         self.pins = {pin for pin in self.pins if pin[0] != name}
+        # Like a version, a pin that has reached no other machine is lost with its author's disk.
+        others = [machine for machine in self.machines.values() if machine.name != name]
+        for key in [key for key in self.protected if key.origin == name]:
+            last = next(reversed(self.ledger.signed[key]))
+            if not any(machine.known.get(key) == last for machine in others):
+                self.protected.remove(key)
         self.offloaded = {version for version in self.offloaded if version.key.origin != name}
         self.returned = {record for record in self.returned if record.origin != name}
 
@@ -108,38 +109,37 @@ class Oracle:
 
     # --- records ----------------------------------------------------------------------------------
 
-    def signed(self, record: Record, cause: Cause, versions: int | None = None) -> None:
+    def signed(self, record: Record, asked: Asked) -> None:
         """Judge a record that its author has just signed."""
         ledger = self.ledger
-        ledger.sign(record, cause, self.machines[record.origin].retention, versions)
-        if record.withdrawn and cause is not Cause.PEER:
+        ledger.sign(record, asked, self.machines[record.origin].retention)
+        if record.withdrawn and asked.cause is not Cause.PEER:
             self.protected.discard(record.key)
         elif record.withdrawn:
             self.shown_as_expired(record)
 
     def rotates(self, record: Record) -> None:
-        """Judge a mirror's decision to end a name. Only the files of models are known here."""
+        """Judge a mirror's decision to end a name. Only the files of models are known here.
+
+        Which file replaces which is the mirror's guess, and `history.py` checks that it can be undone.
+        But the user must have deleted the file, and `rm -rf` alone must end nothing.
+        """
         ledger, files = self.ledger, self.machines[record.origin].files
         ledger.rotated.add(record)
         if record in ledger.offloaded or (record.origin, record.key) in self.pins:
             raise Violation("nothing_lost", "a mirror ended a pinned or offloaded name", label(record))
-        # A step is later if it was published later. Of those that were found together, the higher one is.
-        since_its_first = dropwhile(lambda one: one.key != record.key, ledger.versions)
-        alike = (
-            one
-            for one in ledger.versions
-            if one.root == record.root or _step(one.key.name) > _step(record.name)
-        )
-        later = [one for one in (*since_its_first, *alike) if one.key != record.key]
-        is_rotated = record.name not in files and any(files.get(one.key.name) == one.root for one in later)
-        is_rotated |= is_committed(record)  # Its folder may have changed since. `CommitView` judges that.
-        if record.name not in files and not _step(record.name):
-            # Without a pattern, the save that deleted it replaces it, even if that is deleted in turn.
-            beside = (one for one in later if one.key.name.partition("/")[0] == record.name.partition("/")[0])
-            is_rotated |= any(one.records[0].life.published_at > record.life.published_at for one in beside)
-        is_replaced = any(one.receivers.keys() - {record.origin} for one in later)
-        was_safe = self.is_calm and is_safe(ledger.version_of[record].receivers, record.origin)
-        if record.kind == "models" and not (is_rotated and (is_replaced or not was_safe)):
+        if record.kind != "models":
+            return
+        version = ledger.version_of[record]
+        # The folder of a commit may have changed since. `CommitView` judges that.
+        if record.name in files and not version.asked.is_committed:
+            raise Violation("nothing_lost", "a mirror ended a name that is in its folder", label(record))
+        later = dropwhile(lambda other: other.key != record.key, ledger.versions)
+        staying = (other for other in ledger.versions if files.get(other.key.name) == other.root)
+        successors = [other for other in (*later, *staying) if other.key != record.key]
+        if self.is_calm and is_safe(version.receivers, record.origin):
+            successors = [other for other in successors if other.receivers.keys() - {record.origin}]
+        if not successors:
             raise Violation("nothing_lost", "a mirror ended a name without a successor", label(record))
 
     def releases(self, record: Record) -> None:
@@ -222,7 +222,7 @@ class Oracle:
         is_surplus_backup = is_elsewhere and record.kind not in here.takes
         if len(newer) < min(one.versions[0] for one in later) and not (may_go or is_surplus_backup):
             raise Violation("space_returns", "a version that `versions` keeps was removed", what)
-        is_undoable = all(one.records[-1].life.undoable for one in successors)
+        is_undoable = all(successor.keeps_previous for successor in successors)
         is_previous = len({one.root for one in rest}) == 1 and rest[0].sequence > record.sequence
         if is_undoable and is_previous and not (may_go or is_surplus_backup or here.is_short_of_room):
             raise Violation("nothing_lost", "the previous version of a shared model was removed", what)
@@ -261,10 +261,6 @@ class Oracle:
         self._has_drained.add(name)
         running = [one.name for one in self.machines.values() if one.running]
         self._drains.setdefault(name, (self.ledger.now, self.machines[name].held, [*running, BUCKET]))
-
-    def is_draining(self, name: str) -> bool:
-        """Return whether a machine has begun a drain that is still open, or is leaving after one."""
-        return name in self._drains or name in self.leaving
 
     def drained(self, name: str, is_complete: bool, leaving: float) -> None:
         """Judge the answer to a drain, after which the node is leaving for `leaving` seconds."""
@@ -324,6 +320,8 @@ class Oracle:
             self.pins.discard((name, key))
             self.protected -= {key} if key.origin == name else set()
             return
+        if key.origin == name:
+            self.ever_pinned.add(key)
         # On the author, a pin works on what is listed, and on an expired model whose file is still there.
         state = "unknown" if newest is None or key.origin != name else here.unlisted(newest)
         has_file = is_source and newest is not None and here.files.get(key.name) == newest.root

@@ -27,7 +27,9 @@ class Users:
     def __init__(self, story: Story, world: World) -> None:
         self._story = story
         self._world = world
-        self.witness = Witness(world) if story.has_lifecycle else None
+        fills = (task for task in story.tasks if isinstance(task, tasks.Fill))
+        filled = {index for task in fills for index in story.peers_of(task.peers)}
+        self.witness = Witness(world, filled) if story.has_lifecycle else None
         self.users = [User(world, node, self.witness) for node in world.nodes]
         self.chores = [Chores(world, node, user, self.witness) for node, user in zip(world.nodes, self.users)]
         self.programs = Programs(story, world, self.users, self.chores, self.witness)

@@ -10,7 +10,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.filters import fits
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.oracle.saves import SaveHistory, has_distinct_saves
+from ringgossip.simulation.oracle.saves import SaveHistory
 from ringgossip.simulation.stories.story import Checkpoints, Kill, OnFile, Story
 from ringgossip.simulation.users.chores import Chores
 from ringgossip.simulation.users.program import Program
@@ -46,7 +46,6 @@ class Programs:
             commit = (
                 partial(self._chores[index].commit, share) if share is not None and share.commits else None
             )
-            is_judged &= commit is not None or has_distinct_saves(every=task.every, pause=task.pause)
             history = SaveHistory(self._story.names[index], is_judged, commits=[] if commit is None else [{}])
             self._witness.histories.append(history)
             program = Program(task, self._world, index, self._users[index].files, history, generator, commit)

@@ -232,6 +232,8 @@ class Runner:
             crash_at = f"{name} in {place}"
         history = self._recorder.finish()
         measures = measure(self.world, history, self.members, self._requests, self._took)
+        if (witness := self.users.witness) is not None and witness.histories and not (broken or crash):
+            measures["wrong_groupings"] = witness.wrong_groupings()
         measures |= {name: round(float(value()), 6) for name, value in self._own_measures.items()}
         promises = self._verdict(broken, measures)
         story, world = self._story, self.world

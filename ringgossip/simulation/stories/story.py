@@ -173,6 +173,7 @@ MEASURES = {
     "sync_seconds_urgent": "duration of the slowest sync call of high or critical priority",
     "asked_missing": "artifacts that a sync requested and its target still lacks at the end",
     "errands_left": "sync requests still pending for absent nodes",
+    "wrong_groupings": "saves without a commit that a reader saw in part, or lacks in the end",
     "pulls_at_a_time": "peak number of concurrent downloads at one peer",
     "training_ratio": "median copy time at training peers, divided by that at other peers",
     "drain_ratio": "median copy time of ephemeral nodes' artifacts, divided by that of other artifacts",

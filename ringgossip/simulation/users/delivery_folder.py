@@ -90,7 +90,7 @@ class DeliveryFolder:
                 self._place(planner.entries, slot, rule, place)
                 planner.placed(slot, place.record)
         for slot in changed:
-            self._witness.swapped_in(self._node, self.files[slot], is_reported=slot.path in planner.notes)
+            self._witness.swapped_in(self._node, self.files[slot])
         for slot, rule, before, _ in turns:
             planner.checked(slot, before, now)
             if core.query.rule_settings().keep:

@@ -125,8 +125,7 @@ class Program:
         manifest = self._world.next_content(self._index, _KIND, name, size, self._task.chunk_size)
         file = File(manifest, self._files.time(), inode=crc32(name.encode()))
         self._files.write((_KIND, name), replace(file, is_open=not is_finished, is_cut=not is_finished))
-        self.history.note_peer(is_suspended=self._world.nodes[self._index].paused)
-        self.history.wrote(spelled, name, manifest.root if is_finished else None, self._world.now)
+        self.history.wrote(spelled, name, manifest.root if is_finished else None)
 
     def _rotate(self, keep: int) -> None:
         while len(self._kept) > keep:

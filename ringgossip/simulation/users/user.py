@@ -24,7 +24,7 @@ from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import EPOCH, VERB
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.oracle.ledger import Cause
+from ringgossip.simulation.oracle.ledger import Asked, Cause
 from ringgossip.simulation.users.files import File, Files, Name
 from ringgossip.simulation.world import World
 
@@ -195,7 +195,9 @@ class User:
             # A database is never a leftover, but a scan of an unchanged one is not deliberate either.
             is_found = preexisting or (KINDS[name[0]].live and not revive)
             cause = Cause.PIN if restores else Cause.FOUND if is_found else Cause.USER
-            self._witness.asks(node, ticket, cause, versions)
+            rules = self._world.specs[node.index].rules.retention
+            asked = Asked(cause, versions, lifetime, rules, is_shared, committed is not None, offloaded)
+            self._witness.asks(node, ticket, asked)
         life = Life(modified_ns=file.modified_ns, versions=versions or 1, lifetime=lifetime)
         life = life._replace(
             preexisting=preexisting, one_version=versions == 1, offloaded=offloaded, undoable=is_shared
@@ -260,7 +262,7 @@ class User:
         if core is not None and core.query.record(key) is not None:
             ticket = self._ticket("withdraw", _nothing)
             if self._witness is not None:
-                self._witness.asks(self._node, ticket, Cause.RENAMED if renamed else Cause.USER)
+                self._witness.asks(self._node, ticket, Asked(Cause.RENAMED if renamed else Cause.USER))
             self._node.give(VERB, ticket, _with(core.withdraw, renamed=renamed), ticket, key)
 
     def expire(self, record: Record, end: Life) -> None:
@@ -303,7 +305,7 @@ class User:
         def sign() -> None:
             ticket = self._ticket("pin" if pinned else "unpin", lambda answer: go_on(answer, signed))
             if witness is not None:
-                witness.asks(node, ticket, Cause.PIN if pinned else Cause.PEER)
+                witness.asks(node, ticket, Asked(Cause.PIN if pinned else Cause.PEER))
             node.give(VERB, ticket, core.pin, ticket, key, pinned)
 
         def signed() -> None:

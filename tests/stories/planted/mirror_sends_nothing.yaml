@@ -1,0 +1,5 @@
+peers:
+  - {name: a, share: [{kind: models, mirror: true}]}
+  - {name: b, deliver: [{kind: models}]}
+workload:
+  - checkpoints: {by: a, files: ['step-{n}/model', 'step-{n}/state'], size: 4 KiB, keep: 1, saves: 2}
