@@ -1,10 +1,12 @@
 """Search for faults with random stories on real peers, in virtual time.
 
+    python -m tests.search gate
     python -m tests.search 1..1000 --jobs 2
     python -m tests.search 17 --shrink > story.yaml
     python -m tests.search story.yaml --verbose
 
-A seed always gives the same story, but the peers' own randomness differs from run to run.
+A seed gives the story, and all that the peers draw at random. Sockets and the store's threads are real, so
+events may still shift between two runs.
 """
 
 import argparse
@@ -26,11 +28,14 @@ from ringgossip._base.log import log
 from ringgossip.simulation.debugging import Budget
 from ringgossip.simulation.explore.drawing import Data
 from ringgossip.simulation.explore.search import simplest, story_text
+from tests.helpers.known_failures import header_of
 from tests.search.databases import READERS
 from tests.search.drawing import draw
+from tests.search.fixed import FIXED
 from tests.search.history import Finding
 from tests.search.playing import Play
 from tests.search.programs import ACCIDENTS, ROTATIONS
+from tests.search.seeding import fix_order_of_sets
 from tests.search.steps import Steps
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
@@ -104,7 +109,9 @@ def shrunk(story: Data, seed: int, findings: list[Finding]) -> tuple[Data, list[
         same = (
             []
             if budget.spent()
-            else [one for one in play(candidate, seed)[0] if one.fault == findings[0].fault]
+            else [
+                one for one in play(candidate, seed)[0] if one.fault == findings[0].fault and not one.is_guess
+            ]
         )
         findings = same or findings
         return bool(same)
@@ -116,14 +123,20 @@ def _try(options: argparse.Namespace, end: float, source: int | Path) -> set[str
     """Play a seed or a file unless the time is over, and print the story if it fails."""
     if time.time() > end:
         return set()
-    story, seed = (
-        (draw(source), source) if isinstance(source, int) else (yaml.safe_load(source.read_text()), 0)
-    )
+    if isinstance(source, int):
+        story, seed = draw(source), source
+    else:
+        story, seed = yaml.safe_load(source.read_text()), int(header_of(source).get("seed", 0))
     findings, reached = play(story := {"faults": []} | story, seed)
+    for guess in (finding for finding in findings if finding.is_guess):
+        print(f"# {source}: wrong grouping: {guess.fault}: {guess.name} on {guess.machine}", flush=True)
+        reached.add("misgrouped")
+    findings = [finding for finding in findings if not finding.is_guess]
     if findings:
         if options.shrink:
             story, findings = shrunk(story, seed, findings)
         lines = [f"{source}: {one.fault}: {one.name} on {one.machine} {one.detail}" for one in findings]
+        lines.append(f"seed: {seed}")
         print("# " + "\n".join(lines).replace("\n", "\n# "), story_text(story), sep="\n", flush=True)
     return reached | {"played", *["failed"] * bool(findings)}
 
@@ -138,6 +151,8 @@ def _story_file(path: Path) -> Path:
 
 
 def _sources(text: str) -> list[int | Path]:
+    if text in FIXED:
+        return [*FIXED[text].passing()]
     if Path(text).is_file():
         return [_story_file(Path(text))]
     first, _, last = text.partition("..")
@@ -146,24 +161,29 @@ def _sources(text: str) -> list[int | Path]:
     return list(range(int(first), int(last or first) + 1))
 
 
-def summarize(counts: Counter[str]) -> int:
+def summarize(counts: Counter[str], max_misgrouped: float = math.inf) -> int:
     """Print in how many stories each situation arose; return the exit code."""
     for name in SITUATIONS:
         print(f"# {counts[name]:5} {name}")
     unreached = [name for name in SITUATIONS if not counts[name] and counts["played"] >= LONG_RUN]
+    has_risen = counts["misgrouped"] > max_misgrouped
     print(
         f"# {counts['played']} stories, {counts['failed']} failed",
+        f"{counts['misgrouped']} with a wrong grouping"
+        + f", but only {max_misgrouped} may have one" * has_risen,
         *(f"never: {one}" for one in unreached),
         sep="; ",
     )
-    return 1 if counts["failed"] or unreached else 0
+    return 1 if counts["failed"] or unreached or has_risen else 0
 
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(
         "python -m tests.search", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("stories", nargs="+", type=_sources, help="SEED, FIRST..LAST, or a story's file")
+    parser.add_argument(
+        "stories", nargs="+", type=_sources, help="SEED, FIRST..LAST, a story's file, `gate` or `release`"
+    )
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--seconds", type=float, default=math.inf, help="begin no story after this time")
     parser.add_argument(
@@ -182,10 +202,12 @@ def main(arguments: list[str]) -> int:
             results = list(pool.map(attempt, sources))
     if skipped := results.count(set()):
         print(f"# skipped {skipped} of {len(sources)} stories: --seconds ran out")
-    return summarize(Counter(name for reached in results for name in reached))
+    limits = (fixed.max_misgrouped for fixed in FIXED.values() if fixed.passing() == sources)
+    return summarize(Counter(name for reached in results for name in reached), next(limits, math.inf))
 
 
 if __name__ == "__main__":
+    fix_order_of_sets()
     gc.freeze()
     gc.set_threshold(10_000)
     sys.exit(main(sys.argv[1:]))

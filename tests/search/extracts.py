@@ -9,7 +9,7 @@ from tests.search.machine import Machine
 
 
 class DeletedGames:
-    """Checks that a node which delivers games keeps those that an update takes from a replica, or warns."""
+    """Checks that a node which delivers games keeps those that an update takes from a replica."""
 
     def __init__(self, history: History) -> None:
         self._history = history
@@ -33,14 +33,14 @@ class DeletedGames:
         if not deleted:
             return False
         self._history.reached["replica lost deleted games"] += 1
-        if _warns(machine):
+        if _lacked_room(machine):
             return False
         changed = (path for path in files_in(machine.data / "damaged") if not path.name.endswith("@0"))
         return not deleted <= labels_in(machine.data / "replicas/games", machine.data / "published", *changed)
 
 
 class UnsentGames:
-    """Checks that an author keeps published games that no other node has received, or warns."""
+    """Checks that an author keeps published games that no other node has received."""
 
     def __init__(self, history: History) -> None:
         self._history = history
@@ -60,14 +60,16 @@ class UnsentGames:
         gone = {
             label for label in before - published - self._received if self._history.items[label].is_deleted
         }
-        if not gone or _warns(author):
+        if not gone or _lacked_room(author):
             return []
         gone -= labels_in(author.data / "published", *author.disk.parent.glob("*/data/replicas/games"))
         return [Finding("unsent games dropped", author.name, min(gone))] if gone else []
 
 
-def _warns(machine: Machine) -> bool:
-    return "deleted_games_not_kept" in [problem["code"] for problem in machine.peer.status()["problems"]]
+def _lacked_room(machine: Machine) -> bool:
+    """Return whether the story has left a machine no room for deleted games, and `status` says so."""
+    codes = [problem["code"] for problem in machine.peer.status()["problems"]]
+    return machine.was_filled and "deleted_games_not_kept" in codes
 
 
 class Extractions:

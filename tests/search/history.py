@@ -16,7 +16,6 @@ from tests.search.files import number
 # A lifetime that is raised later than this many seconds before its end may have ended on other nodes.
 _NOTICE = 8.0
 _SETTLING = 6.0  # seconds until a finished file is published
-_ONE_SAVE = 60.0  # seconds for which changes without a quiet moment are one save
 EXTRACTION = "extraction"  # Vouches like a command, and also for deleted games.
 
 
@@ -25,6 +24,7 @@ class Finding(NamedTuple):
     machine: str
     name: str  # of the file or checkpoint folder
     detail: str = ""
+    is_guess: bool = False  # A mirror without commits has grouped or held files wrongly, and lost nothing.
 
 
 @dataclass
@@ -64,10 +64,9 @@ class History:
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte
         self.handled: set[str] = set()  # the names that a user has withdrawn, pinned or offloaded
         self.results: set[Path] = set()  # the files that readers have added, and not deleted
-        self.missed_at_a_start: set[str] = set()  # listed names that their author's folder lacked then
-        self.cleared: set[str] = set()  # the names that were last deleted together with all others
-        self.deleted_at: dict[str, float] = {}  # by name
-        self.killed_at: list[float] = []  # the saves that did not finish
+        self.left_a_mirror: set[str] = set()  # the names that were deleted from one, or renamed
+        # By machine, data folder and name: the size of a file with each oldest label that it has had.
+        self.sizes: dict[tuple[str, int, str], dict[str, int]] = {}
         self.stopped_at: dict[str, float] = {}  # by node; infinite while its peer runs
         self.commits: list[dict[str, bytes]] = [{}]  # the trainer's folder at each call of `commit`
         self.last_returned = 0  # the last of them that has succeeded
@@ -88,12 +87,6 @@ class History:
             for label, item in self.items.items()
             if any(had == name and machine in (None, where) for where, had in item.names)
         }
-
-    def is_rotation(self, name: str) -> bool:
-        """Return False if no whole save may have deleted a name. Rule 6 then keeps it for a week."""
-        at = self.deleted_at.get(name, math.inf)
-        is_near_a_kill = any(abs(at - killed_at) < _ONE_SAVE for killed_at in self.killed_at)
-        return name not in self.missed_at_a_start | self.cleared and not is_near_a_kill
 
     def overwrite(self, machine: str | None, name: str, but: Iterable[str] = ()) -> None:
         """Note that a name gets other content. That never ends a game."""
@@ -125,6 +118,7 @@ class History:
         latest = max((item.saved_at for item in saved if item.is_finished), default=-math.inf)
         for label, item in self.items.items():
             names = {name for where, name in item.names if where == machine or label in deleted_deliveries}
+            self.left_a_mirror |= names - present if item.kind == "models" else set()
             steps = [step for step in map(number, names) if step]
             if steps and not names & present and (min(steps) < highest or item.saved_at < latest):
                 item.is_rotated = True

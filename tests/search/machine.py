@@ -93,6 +93,7 @@ class Machine:
         self.started_at = 0.0
         self.is_leaving = False
         self.has_run_gc = False
+        self.was_filled = False  # The story has filled its disk, at any time.
         self.losses = 0  # of the data folder
         self.unindexed_bytes = 0  # of the copies that a lost index knew; they may be the last ones
         self.taken: set[str] = set()  # the labels that a program took out of the inbox
@@ -162,9 +163,6 @@ class Machine:
         assert self.peer is not None
         return labels_in(*(Path(one.path) for one in self.peer.artifacts() if one.path))
 
-    def undo_copies(self) -> list[Record]:
-        return self.peer._engine.core.query._m.undo.copies()
-
     def trash(self) -> list[Record]:
         return self.peer._engine.core.query.trash()
 
@@ -190,11 +188,6 @@ class Machine:
                     self.peer, self.node = peer, peer.name
                     self._history.stopped_at[self.node] = math.inf
                     self.started_at = trio.current_time()
-                    listed = {
-                        known.name.partition("/")[0] for known in peer.artifacts("models", origin=peer.name)
-                    }
-                    present = {path.name for path in (self.work / "models").iterdir()}
-                    self._history.missed_at_a_start |= listed - present
                     if self.is_mirror:
                         recent = set().union(*self._history.commits[self._history.last_returned :])
                         self._history.unnoticed |= {

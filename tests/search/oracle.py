@@ -3,26 +3,23 @@
 1. What a command vouched for can be obtained, unless the user ended it or a fault destroyed its holders.
 2. Whatever a reader finds was once a finished state of its source, or a prefix of a growing file.
 3. At rest, delivered folders hold what counts, each thing once, and disks hold little that is not listed.
-   Of a mirror they hold nothing that was rotated away, and they keep what a reader has added. A data
-   folder may keep one rotated checkpoint of each series, besides its trash.
-4. While that is not so, `status` says it.
+   Of a mirror they hold nothing that was rotated away, and they keep what a reader has added.
+4. While that is not so, `status` says it. In the end, only an obstacle that the story has left is an excuse.
 5. A node that had a whole checkpoint still has one, unless a command, a rule or a lost disk removed it.
 6. Soon after a disk runs short, the peer has released what it may.
 
 The last two are in `reserves.py`. `extracts.py` extends the first to deleted games, and `going_back.py`
 to earlier models.
+
+A mirror without commits may group or hold files wrongly. Such a finding is marked `is_guess`, and counted.
 """
 
 import hashlib
-import json
-import re
 from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
-from math import inf
 from pathlib import Path
 
-from ringgossip.results import Artifact
 from ringgossip.simulation.explore.drawing import POINTER, Data
 from tests.search.files import (
     bytes_in,
@@ -36,19 +33,12 @@ from tests.search.files import (
 )
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
+from tests.search.obstacles import Obstacles, is_reported
 from tests.search.programs import CHECKPOINT, INDEX, SERIES, SHARDED, SHARDS, SIDECAR, STATE, TAG
-from tests.search.reserves import kept_for_undo
 
 _MAX_ROTATED = 10  # delivered checkpoints that their trainer has deleted, without a mirror
 _MAX_EXPIRED = 2  # expired names on one disk: a series' last checkpoint, and a pointer's target
 _SPARE_BYTES = 256 * 1024
-
-
-def is_reported(machine: Machine, finding: Finding) -> bool:
-    """Return whether a machine's `status` names the finding's file, with a problem or a reason."""
-    status = machine.peer.status()
-    said = json.dumps([status["problems"], status["shared"]["files"], status["delivered"]["files"]])
-    return bool(finding.name and re.search(rf"{re.escape(finding.name)}(?!\d)", said))
 
 
 def is_busy(machine: Machine) -> bool:
@@ -61,27 +51,6 @@ def is_busy(machine: Machine) -> bool:
 def _rule(machine: Machine, kind: str, name: str) -> Data | None:
     rules = machine.settings.get("deliver", ())
     return next((one for one in rules if one["kind"] == kind and fnmatch(name, one.get("match", "*"))), None)
-
-
-def _left_together(machine: Machine, origin: str, names: set[str]) -> bool:
-    """Return whether these checkpoints are one save. A save that waits takes the next one along."""
-    copies = [record for record in machine.undo_copies() if record.origin == origin]
-    times = [
-        [record.life.published_at for record in copies if record.name.partition("/")[0] == name]
-        for name in names
-    ]
-    return len(names) < 2 or max(map(min, times)) - min(map(max, times)) <= 5000  # milliseconds
-
-
-def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[str, str], set[str]]:
-    """Return the expired checkpoints that a node keeps for `rollback`, by author and series."""
-    kept = {version.rpartition("@")[0] for version in kept_for_undo(machine)}
-    found: dict[tuple[str, str], set[str]] = {}
-    for artifact in known:
-        if artifact.unlisted == "expired" and artifact.text in kept:
-            series = artifact.origin, re.sub(r"\d+", "*", artifact.name)
-            found.setdefault(series, set()).add(artifact.name.partition("/")[0])
-    return found
 
 
 def _saves_in(folder: Path) -> set[bytes]:
@@ -98,6 +67,10 @@ class Oracle:
     def __init__(self, machines: list[Machine], bucket: Path, history: History) -> None:
         self._machines, self._bucket, self._history = machines, bucket, history
         self._read: dict[Machine, list[object]] = {}
+        self._obstacles = Obstacles(machines, history)
+        self._guesses_folders = any(machine.is_mirror for machine in machines) and not self._shares_with(
+            "folders"
+        )
 
     @property
     def living(self) -> list[Machine]:
@@ -125,29 +98,32 @@ class Oracle:
             if is_in_folder and any(
                 labels(content(path.with_name(one))) != labels(data) for one in CHECKPOINT
             ):
-                yield Finding("unfinished folder", machine.name, path.parent.name)
+                yield Finding(
+                    "unfinished folder", machine.name, path.parent.name, is_guess=self._guesses_folders
+                )
             model = path.suffix == SIDECAR and self._shares_with("sidecars") and content(path.with_suffix(""))
             if model and hashlib.sha256(model).hexdigest().encode() != data:
                 yield Finding("sidecar of another model", machine.name, path.stem)
             if path.name == INDEX and len(_saves_in(path.parent)) > 1:
                 yield Finding("shards of two saves", machine.name, SHARDED)
-            is_dangling = path.name == TAG and not path.with_name(data.decode()).exists()
-            if is_dangling and not self._was_deleted_unpublished(data.decode()):
-                yield Finding("pointer without its target", machine.name, data.decode())
+            if (
+                path.name == TAG
+                and not path.with_name(data.decode()).exists()
+                and self._exists(data.decode())
+            ):
+                yield Finding("pointer without its target", machine.name, data.decode(), is_guess=True)
             if path.name == POINTER and self._shares_with("after") == SERIES and not machine.taken:
                 for target in data.decode().split()[1:]:
                     is_missing = _rule(machine, "models", target) and not any(machine.inbox.rglob(target))
-                    if is_missing and not self._was_deleted_unpublished(target):
+                    if is_missing and self._exists(target):
                         yield Finding("pointer without its target", machine.name, target)
 
-    def _was_deleted_unpublished(self, name: str) -> bool:
-        """Return whether a model existed too briefly to be sent. Its pointer dangles for its author too."""
-        if any((machine.work / "models" / name).exists() for machine in self._machines):
-            return False
-        peers = (machine.peer for machine in self._machines if machine.peer is not None)
-        return all(
-            name != known.name.removesuffix("/") for peer in peers for known in peer.artifacts(unlisted=True)
-        )
+    def _exists(self, name: str) -> bool:
+        """Return whether any disk has a finished model. If not, its pointer dangles for its author too."""
+        finished = {label for label, item in self._history.named(name).items() if item.is_finished}
+        own = (machine.work / "models" / name for machine in self._machines)
+        copies = (machine.data / "replicas/models" for machine in self._machines)
+        return bool(finished & labels_in(*own, *copies))
 
     def _shares_with(self, key: str) -> object:
         entries = (entry for machine in self._machines for entry in machine.settings.get("share", ()))
@@ -175,7 +151,7 @@ class Oracle:
                 self._waste,
             ):
                 for finding in check(machine):
-                    if is_reported(machine, finding):
+                    if self._obstacles.excuses(finding, machine):
                         self._history.reached["status named what is missing"] += 1
                     else:
                         yield finding
@@ -215,13 +191,13 @@ class Oracle:
             counts = not one.newer_by and (authors[one.name] == 1 or one.kind != "files")
             if one.path and one.origin != machine.node and counts and not one.name.endswith(".deleted"):
                 due.append((one.kind, one.name, Path(one.path)))
-        # The catalog may be wrong too, so also compare with the files of names that have only one author.
+        # The catalog may be wrong too, so also compare with all games, and with files of only one author.
         for author in self.living:
             for path in author.shared() if author is not machine else ():
                 writers = {
                     where for item in self._history.named(path.name).values() for where, _ in item.names
                 }
-                if len(writers) == 1 and not is_reported(author, Finding("", "", path.name)):
+                if len(writers) == 1 or path.parent.name == "games":
                     due.append((path.parent.name, path.name, path))
         # A restored author's games may be an earlier epoch by now, which is kept but not delivered.
         games = (path for one in self.living for path in files_in(one.data / "replicas/games"))
@@ -239,42 +215,20 @@ class Oracle:
         """Check that a trainer's last shards, state and tag are delivered. They have no labels."""
         inbox = machine.inbox / "models"
         if len(_states_in(inbox)) > 1:
-            yield Finding("files of two saves", machine.name, "the fixed folder")
+            yield Finding("files of two saves", machine.name, "the fixed folder", is_guess=True)
         for author in self.living if machine.delivers("models") else ():
             folder = author.work / "models"
             saves = set() if folder / SHARDED in author.programs.unfinished else _saves_in(folder / SHARDED)
-            held = self._held_by_cut_files(author) | self._torn_by_cut_files(author, machine)
-            if saves and saves != _saves_in(inbox / SHARDED) and folder / SHARDED / INDEX not in held:
-                yield Finding("not delivered", machine.name, f"the shards of {SHARDED}")
-            if _states_in(folder) - _states_in(inbox) and folder / STATE[0] not in held:
-                yield Finding("not delivered", machine.name, STATE[0])
             tag = content(folder / TAG)
-            if (
-                tag
-                and (folder / tag.decode()).exists()
-                and tag != content(inbox / TAG)
-                and folder / TAG not in held
-            ):
-                yield Finding("not delivered", machine.name, TAG)
-
-    def _torn_by_cut_files(self, author: Machine, reader: Machine) -> set[Path]:
-        """A cut save has overwritten a file before it was sent. The reader must name what waits."""
-        folder = author.work / "models"
-        lost = {folder / found.name for found in author.peer.artifacts("models") if not found.holders}
-        if lost.isdisjoint(self._held_by_cut_files(author)):
-            return set()
-        waiting = {
-            path.parent for path in files_in(folder) if is_reported(reader, Finding("", "", path.name))
-        }
-        return {path for path in files_in(folder) if path.parent in waiting}
-
-    def _held_by_cut_files(self, author: Machine) -> set[Path]:
-        """A cut file holds back all that is usually saved with it. `status` must name one that is there."""
-        folder = author.work / "models"
-        stumps = {path for path in files_in(folder) if content(path) in self._history.stumps}
-        cut = [path.name for path in stumps.union(author.programs.unfinished) if path.exists()]
-        listed = author.peer.status()["shared"]["files"]
-        return {Path(file["path"]) for file in listed if any(name in json.dumps(file) for name in cut)}
+            is_behind = {
+                SHARDED: saves and saves != _saves_in(inbox / SHARDED),
+                STATE[0]: _states_in(folder) - _states_in(inbox),
+                TAG: tag and (folder / tag.decode()).exists() and tag != content(inbox / TAG),
+            }
+            for name in filter(is_behind.get, is_behind):
+                yield Finding(
+                    "not delivered", machine.name, name, is_guess=self._obstacles.has_cut_file(author)
+                )
 
     def _surplus(self, machine: Machine) -> Iterator[Finding]:
         """Check that no checkpoint is delivered under two names, and that deleted ones do not pile up."""
@@ -285,10 +239,7 @@ class Oracle:
         for path, inside in found.items():
             twins = [other.name for other in found if other != path and inside and found[other] == inside]
             if path.name not in existing and existing.intersection(twins):
-                finding = Finding("delivered twice", machine.name, path.name, twins[0])
-                # Only its author knows why a mirror holds a name back.
-                if not any(one.is_mirror and is_reported(one, finding) for one in self.living):
-                    yield finding
+                yield self._staying("delivered twice", machine, path.name)
         for author in self.living:
             rotated = [path for path, inside in found.items() if inside & author.rotated]
             if len(rotated) > _MAX_ROTATED and not author.peer.status()["problems"]:
@@ -305,34 +256,30 @@ class Oracle:
                 "once"
             )
             later = [number(new.name) for new in kept if generation(new) > generation(old)]
-            finding = Finding("deleted checkpoint stays", machine.name, old.name)
-            if is_users or max(later, default=0) <= number(old.name):
-                continue
-            # A node that has missed the successor with all files is the only one to know.
-            if not (is_reported(author, finding) or is_reported(machine, finding)):
-                yield finding
+            if not is_users and max(later, default=0) > number(old.name):
+                yield self._staying("deleted checkpoint stays", machine, old.name)
+
+    def _staying(self, fault: str, reader: Machine, name: str) -> Finding:
+        """Return the finding for a name that should have gone. A mirror may keep it, but must say so."""
+        is_named = any(is_reported(machine, name) for machine in self.living)
+        return Finding(fault, reader.name, name, is_guess=is_named and name in self._history.left_a_mirror)
 
     def _repeated_games(self, machine: Machine) -> Iterator[Finding]:
         """Check that a trainer which reads every delivered file gets no game twice."""
         seen: set[str] = set()
         problems = machine.peer.status()["problems"]
         remedies = [problem["remedy"] for problem in problems if problem["code"] == "games_continued"]
-        known = machine.peer.artifacts("games", unlisted=True)
-        withdrawn = {
-            (artifact.origin, artifact.name)
-            for artifact in known
-            if artifact.unlisted == "withdrawn" and artifact.name in self._history.handled
-        }
         for path in files_in(machine.inbox / "games"):
             if path.suffix == ".deleted":
                 yield Finding("deleted games are delivered", machine.name, path.name)
             if machine.unindexed_bytes and not machine.peer.artifacts("games", origin=path.parent.name):
                 continue  # It was delivered before the index was lost, so `status` cannot compare it.
-            if any(f"--node {path.parent.name}`" in remedy for remedy in remedies):
+            is_gone = all(path.parent.name != other.node for other in self.living)
+            if is_gone and any(f"--node {path.parent.name}`" in remedy for remedy in remedies):
                 continue  # One warning stands for all files of a gone node.
-            if (path.parent.name, path.name) in withdrawn:
-                continue  # `withdraw` deletes no delivery, and a successor may publish the same file.
             found = labels_in(path)
+            if any(self._history.items[label].is_ended for label in found):
+                continue  # `withdraw` deletes no delivery, and a successor may publish the same file.
             for label in sorted(found & seen)[:1]:
                 yield Finding("games delivered twice", machine.name, label.split(":")[1], label)
             seen |= found
@@ -350,31 +297,22 @@ class Oracle:
                             yield Finding(fault, machine.name, one.name, label)
 
     def _waste(self, machine: Machine) -> Iterator[Finding]:
-        known, status = machine.peer.artifacts(unlisted=True), machine.peer.status()
-        trash = machine.trash()
-        in_trash = {record.key.text for record in trash}
+        history = self._history
         expired = {
-            one.name.partition("/")[0]
-            for one in known
-            if one.unlisted == "expired" and one.text not in machine.pinned | in_trash
-            if (machine.data / "replicas" / one.text).exists()
-        }
-        undoable = _set_aside(machine, known)
-        for (origin, _), names in undoable.items():
-            rotated = set(filter(self._history.is_rotation, names))
-            if not _left_together(machine, origin, rotated):
-                yield Finding(
-                    "more than one step is kept", machine.name, min(rotated), f"{len(rotated)} names"
-                )
-            expired -= names
+            artifact.name.partition("/")[0]
+            for artifact in machine.peer.artifacts(unlisted=True)
+            if artifact.unlisted == "expired" and artifact.text not in machine.pinned
+            if (machine.data / "replicas" / artifact.text).exists()
+        } - history.left_a_mirror
         if len(expired) > _MAX_EXPIRED:
             yield Finding("expired replicas stay", machine.name, min(expired), f"{len(expired)} of them")
         folders = ("replicas", "partial", "published", "snapshots", "sidecars", "saved", "damaged")
         used = sum(bytes_in(machine.data / name) for name in folders)
         # Rules keep up to three versions, and the manual allows one more for a file that changes.
-        allowed = 4 * sum(one.size for one in known if one.unlisted != "expired") + status["kept"]["bytes"]
-        allowed += min(
-            sum(record.size for record in trash), machine.settings.get("disk", {}).get("history_bytes", inf)
+        allowed = 4 * sum(max(sizes.values()) for sizes in history.sizes.values())
+        # The history may keep each model, and a database stays whenever it has lost its oldest games.
+        allowed += sum(map(len, history.states)) + sum(
+            sum(sizes.values()) for sizes in history.sizes.values()
         )
         if used > allowed + machine.unindexed_bytes + _SPARE_BYTES:
             yield Finding("data folder too large", machine.name, "", f"{used} bytes")

@@ -28,6 +28,7 @@ from tests.search.machine import Machine
 from tests.search.oracle import Oracle, is_busy
 from tests.search.programs import ACCIDENTS
 from tests.search.reserves import LastCheckpoints
+from tests.search.seeding import seeded
 from tests.search.steps import Steps
 
 _READ_INTERVAL = 1.0
@@ -57,7 +58,7 @@ class Play(logging.Handler):
         super().__init__()
         self.story, self.history = story, History()
         self.lines: list[str] = []  # what was logged
-        self._random = Random(seed)
+        self._seed, self._random = seed, Random(seed)
         self._findings = self.history.findings
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -68,7 +69,7 @@ class Play(logging.Handler):
     def run(self) -> list[Finding]:
         """Return one finding for each fault and name."""
         log.addHandler(self)
-        with tempfile.TemporaryDirectory(prefix="ringgossip-search-", dir=MEMORY) as name:
+        with tempfile.TemporaryDirectory(prefix="ringgossip-search-", dir=MEMORY) as name, seeded(self._seed):
             top = Path(name).resolve()
             create_cluster(top / "authority", "search")
             self._bucket = top / "bucket"
@@ -77,6 +78,12 @@ class Play(logging.Handler):
                 MACHINES[settings.get("command", "peer")](top, settings, self.history, self._random)
                 for settings in self.story["peers"]
             ]
+            # Peers dial in the order of addresses, which the kernel draws.
+            ports = sorted(
+                (machine.ports for machine in machines), key=lambda reserved: reserved.address.port
+            )
+            for machine, reserved in zip(machines, ports, strict=True):
+                machine.ports = reserved
             self._machines = {machine.name: machine for machine in machines}
             has_commits = any("commit" in step for step in self.story["workload"])
             self._oracle = (CommitOracle if has_commits else Oracle)(machines, self._bucket, self.history)
@@ -88,7 +95,12 @@ class Play(logging.Handler):
             volumes = [machine.disk for machine in machines if machine.is_on_volume]
             self._disks = SmallDisks(top, volumes)
             try:
-                with disks.use(self._disks), network_volumes(volumes), _counting_early_finishes(self.history):
+                with (
+                    disks.use(self._disks),
+                    network_volumes(volumes),
+                    _counting_early_finishes(self.history),
+                    virtual_time.without_threads(),
+                ):
                     virtual_time.run(self._play, self._clock_offset())
             except Exception:
                 self._findings.append(Finding("exception", "", "", traceback.format_exc()))
@@ -97,7 +109,7 @@ class Play(logging.Handler):
                 for machine in machines:
                     machine.ports.close()
                     machine.programs.recorders.close()
-        return list({(one.fault, one.name): one for one in reversed(self._findings)}.values())
+        return list({(one.fault, one.name, one.is_guess): one for one in reversed(self._findings)}.values())
 
     def _clock_offset(self) -> float:
         """Return how far the virtual wall clock is ahead of the kernel's.
@@ -133,7 +145,7 @@ class Play(logging.Handler):
                     "%s at the end: %s %s",
                     machine.name,
                     machine.peer.artifacts(unlisted=True),
-                    [machine.peer.status()[key] for key in ("problems", "collected")],
+                    [machine.peer.status()[key] for key in ("problems", "shared", "delivered", "collected")],
                 )
                 await machine.stop()
             peers.cancel_scope.cancel()

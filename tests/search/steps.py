@@ -22,7 +22,7 @@ from tests.search.commands import JoinedMachine
 from tests.search.commits import state_of
 from tests.search.databases import read_games
 from tests.search.disks import SmallDisks
-from tests.search.files import JOURNALS, files_in, labels_in, labels_in_bucket, number
+from tests.search.files import JOURNALS, bytes_in, files_in, labels_in, labels_in_bucket, number
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
 from tests.search.programs import ACCIDENTS, INDEX, RESULT, SERIES, SHARDED, SIDECAR, remove
@@ -116,8 +116,12 @@ class Steps:
         for path in filter(machine.is_own, machine.work.glob("*/*")):
             if path.name.endswith(JOURNALS) or path.name.startswith(".ringgossip-backup."):
                 continue
-            for label in labels_in(path):
+            found = labels_in(path)
+            for label in found:
                 self._history.items[label].names.add((machine.name, path.name))
+            sizes = self._history.sizes.setdefault((machine.name, machine.losses, path.name), {})
+            oldest = next((label for label in self._history.items if label in found), "")
+            sizes[oldest] = max(sizes.get(oldest, 0), bytes_in(path) + bytes_in(Path(f"{path}-wal")))
         machine.note_deletions()
         self._history.apply_retention(machine.name, machine.settings.get("retention", []))
 
@@ -139,8 +143,6 @@ class Steps:
         if machine.inbox == machine.work:
             machine.taken |= labels_in(path)
         self._history.results.discard(path / RESULT)
-        self._history.cleared.discard(path.name)
-        self._history.deleted_at[path.name] = trio.current_time()
         with self._destroying(path):
             remove(path)
             remove(Path(f"{path}{SIDECAR}"))
@@ -179,8 +181,6 @@ class Steps:
             self._delete(machine, _path(machine, keys))
         if "rotate" in keys and keys.get("delete_first"):  # as accelerate does
             self._rotate(machine, keys, keys["rotate"] - 1)
-        if keys.get("how") in ACCIDENTS:
-            self._history.killed_at.append(trio.current_time())
         await machine.programs.save(_path(machine, keys), keys)
         if keys.get("tag") and keys.get("how") not in ACCIDENTS:
             await machine.programs.tag(_path(machine, keys))
@@ -252,7 +252,6 @@ class Steps:
         for path in machine.programs.checkpoints():
             self._history.vouch("clear", machine.name, labels_in(path) & labels_in(*self._others(machine)))
             self._delete(machine, path)
-            self._history.cleared.add(path.name)
             await trio.sleep(0.3)
 
     @_program
@@ -678,6 +677,7 @@ class Steps:
 
     async def fill_disk(self, machine: Machine, keys: Data) -> None:
         """Let the user's other files leave only `free` bytes, and check that the peer gives way."""
+        machine.was_filled = True
         self._disks.fill(machine.disk, keys.get("free", 0))
         self._reached["disk ran short"] += is_short(machine)
         peer, before = machine.peer, self._releasable(machine)

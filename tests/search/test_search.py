@@ -1,8 +1,10 @@
 """The search on real peers: its stored stories, and that its oracle notices planted faults."""
 
+import errno
 import os
 import sqlite3
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -17,19 +19,26 @@ from ringgossip.collecting import extracting
 from ringgossip.content.record import Record
 from ringgossip.folders.delivery.planner import Planner
 from ringgossip.node.gone_nodes import GoneNodes
+from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.verbs.syncing import SyncVerbs
+from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.replicas import cleanups
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.results import DrainResult
 from ringgossip.simulation.explore.drawing import Data
+from ringgossip.storage.delivery.delivery import Delivery
 from ringgossip.storage.incoming import in_place
 from ringgossip.storage.layout import Space
+from tests.helpers.known_failures import KnownFailure, expected_to_fail
 from tests.search.__main__ import LONG_RUN, SITUATIONS, main, play, summarize
 from tests.search.drawing import draw
 from tests.search.files import bytes_in, labels_in, labels_in_bucket
+from tests.search.fixed import KNOWN
 from tests.search.history import History
 from tests.search.machine import Machine
+from tests.search.playing import Play
 from tests.search.programs import Programs
+from tests.search.seeding import seeded
 from tests.search.steps import Steps
 from tests.search.virtual_time import Jobs
 
@@ -46,6 +55,29 @@ def test_stored_story_passes(name: str) -> None:
     findings, reached = play(stored(name), 0)
     assert findings == []
     assert any(one.endswith("vouched") or one.startswith("read") for one in reached)
+
+
+@pytest.mark.parametrize("known", [*map(expected_to_fail, KNOWN)])
+def test_known_failure(known: KnownFailure) -> None:
+    findings, _ = play({"faults": []} | known.story, known.seed)
+    known.judge({finding.fault for finding in findings if not finding.is_guess})
+
+
+def test_seed_gives_the_same_node_names() -> None:
+    def names(seed: int) -> set[str]:
+        run = Play(stored("player_loses_its_data_folder") | {"workload": []}, seed)
+        run.run()
+        return set(run.history.stopped_at)
+
+    assert names(1) == names(1) != names(2)
+
+
+def test_seed_gives_the_protocol_the_same_numbers() -> None:
+    def number(seed: int) -> float:
+        with seeded(seed):
+            return BufferedRandom().random()
+
+    assert number(1) == number(1) != number(2)
 
 
 def test_drain_that_always_succeeds_is_found_and_shrunk(
@@ -75,7 +107,22 @@ def test_delivery_that_silently_stops_is_found(monkeypatch: pytest.MonkeyPatch) 
 
 
 def faults_of(name: str) -> set[str]:
-    return {finding.fault for finding in play(stored(name), 0)[0]}
+    return {finding.fault for finding in play(stored(name), 0)[0] if not finding.is_guess}
+
+
+def test_delivery_that_fails_with_a_warning_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(delivery: Delivery) -> Iterator[None]:
+        yield from ()
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(Delivery, "run", fail)
+    assert "not delivered" in faults_of("player_stops_after_its_last_game")
+
+
+def test_history_that_is_switched_off_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RetentionRules, "_allows_undo", lambda *_: False)
+    monkeypatch.setattr(RetentionRules, "_allows_history", lambda *_: False)
+    assert "not in the history" in faults_of("checkpoints_rotate")
 
 
 def test_update_in_place_that_skips_a_chunk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -224,3 +271,8 @@ def test_only_a_long_run_must_reach_every_situation() -> None:
     assert summarize(Counter(SITUATIONS, played=LONG_RUN)) == 0
     assert summarize(Counter(SITUATIONS[1:], played=LONG_RUN)) == 1
     assert summarize(Counter(SITUATIONS[1:], played=LONG_RUN - 1)) == 0
+
+
+def test_wrong_groupings_fail_only_above_their_count() -> None:
+    counts = Counter(played=20, misgrouped=2)
+    assert [summarize(counts), summarize(counts, 2), summarize(counts, 1)] == [0, 0, 1]

@@ -5,12 +5,15 @@ import os
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random
 from threading import Condition
+from unittest.mock import patch
 
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.to_thread import run_sync
 
 from ringgossip._base import clock
 
@@ -23,7 +26,7 @@ _THREAD_POLL = 0.1  # real seconds after which a waiting thread reads the clock 
 class _VirtualClock(clock.Clock):
     def __init__(self, offset: float) -> None:
         self.trio = MockClock()
-        self._start = time.time() + offset
+        self._start = int(time.time()) + offset  # Records round some times to whole seconds.
 
     def monotonic(self) -> float:
         return self.trio.current_time()
@@ -57,14 +60,24 @@ def run(main: Callable[[], Awaitable[None]], offset: float) -> None:
         trio.run(with_clock, clock=virtual.trio)
 
 
+def without_threads() -> AbstractContextManager[object]:
+    """Let peers open and close their stores in the event loop, so that no other peer gets ahead by chance."""
+
+    async def run_here(call: Callable[..., object], *arguments: object, **_: object) -> object:
+        await trio.lowlevel.checkpoint()
+        return call(*arguments)
+
+    return patch.object(trio.to_thread, "run_sync", run_here)
+
+
 async def real_sleep(seconds: float) -> None:
     """Let real time pass, for the kernel's file times and for helper processes."""
-    await trio.to_thread.run_sync(time.sleep, seconds)
+    await run_sync(time.sleep, seconds)
 
 
 async def next_tick() -> None:
     """Wait until both the kernel and the virtual clock give a file another time."""
-    await real_sleep(_KERNEL_TICK)
+    time.sleep(_KERNEL_TICK)
     await trio.sleep(_KERNEL_TICK)
 
 
@@ -103,7 +116,7 @@ class Jobs:
                 return
             if pool == _BUCKET:
                 async with self._in_thread:
-                    await trio.to_thread.run_sync(queue.popleft())
+                    await run_sync(queue.popleft())
             else:
                 queue.popleft()()
         del self._queues[pool]
