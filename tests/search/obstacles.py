@@ -13,7 +13,7 @@ from tests.search.history import Finding, History
 from tests.search.machine import Machine
 
 
-def is_reported(machine: Machine, name: str) -> bool:
+def _is_reported(machine: Machine, name: str) -> bool:
     """Return whether a machine's `status` names a file, with a problem or a reason."""
     status = machine.peer.status()
     said = json.dumps([status["problems"], status["shared"]["files"], status["delivered"]["files"]])
@@ -24,8 +24,8 @@ class Obstacles:
     def __init__(self, machines: list[Machine], history: History) -> None:
         self._machines, self._history = machines, history
 
-    def excuses(self, finding: Finding, machine: Machine) -> bool:
-        """Return whether the story has made a finding on `machine` unavoidable, and a `status` says so."""
+    def excuses(self, finding: Finding) -> bool:
+        """Return whether the story has made a finding unavoidable, and a `status` says so."""
         match finding.fault:
             case "delivered twice":
                 is_in_the_way = finding.name in self._history.handled  # A pinned or offloaded name stays.
@@ -33,8 +33,26 @@ class Obstacles:
                 is_in_the_way = self._points_to_ended_model(finding)
             case _:
                 return False
-        living = (other for other in self._machines if other.peer is not None)
-        return is_in_the_way and any(is_reported(other, finding.name) for other in living)
+        return is_in_the_way and self._is_named(finding.name)
+
+    def is_guess(self, finding: Finding) -> bool:
+        """Return whether a mirror without commits holds or keeps a name in doubt, and a `status` says so."""
+        match finding.fault:
+            case "not delivered" | "not listed":
+                mirrors = (author for author in self._living() if author.is_mirror)
+                authors = (author for author in mirrors if (author.work / "models" / finding.name).exists())
+                is_in_doubt = any(map(self._has_cut_file, authors))
+            case "delivered twice" | "deleted checkpoint stays":
+                is_in_doubt = finding.name in self._history.left_a_mirror
+            case _:
+                return finding.is_guess
+        return is_in_doubt and self._is_named(finding.name)
+
+    def _living(self) -> list[Machine]:
+        return [machine for machine in self._machines if machine.peer is not None]
+
+    def _is_named(self, name: str) -> bool:
+        return any(_is_reported(machine, name) for machine in self._living())
 
     def _points_to_ended_model(self, finding: Finding) -> bool:
         """Return whether a missing file is a pointer whose target the story has ended, or never finished."""
@@ -45,8 +63,8 @@ class Obstacles:
         targets = [item for name in state.decode().split()[1:] for item in history.named(name).values()]
         return not targets or not all(map(history.counts, targets))
 
-    def has_cut_file(self, author: Machine) -> bool:
+    def _has_cut_file(self, author: Machine) -> bool:
         """Return whether a killed program has left a part of a save, and `status` names that."""
         stumps = {path for path in files_in(author.work / "models") if content(path) in self._history.stumps}
         cut = (path for path in stumps | author.programs.unfinished if path.exists())
-        return any(is_reported(author, path.name) for path in cut)
+        return any(_is_reported(author, path.name) for path in cut)

@@ -33,7 +33,7 @@ from tests.search.files import (
 )
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
-from tests.search.obstacles import Obstacles, is_reported
+from tests.search.obstacles import Obstacles
 from tests.search.programs import CHECKPOINT, INDEX, SERIES, SHARDED, SHARDS, SIDECAR, STATE, TAG
 
 _MAX_ROTATED = 10  # delivered checkpoints that their trainer has deleted, without a mirror
@@ -151,10 +151,10 @@ class Oracle:
                 self._waste,
             ):
                 for finding in check(machine):
-                    if self._obstacles.excuses(finding, machine):
+                    if self._obstacles.excuses(finding):
                         self._history.reached["status named what is missing"] += 1
                     else:
-                        yield finding
+                        yield finding._replace(is_guess=self._obstacles.is_guess(finding))
 
     def _lost(self) -> Iterator[Finding]:
         owed = {label for label, item in self._history.items.items() if self._history.is_owed(item)}
@@ -226,9 +226,7 @@ class Oracle:
                 TAG: tag and (folder / tag.decode()).exists() and tag != content(inbox / TAG),
             }
             for name in filter(is_behind.get, is_behind):
-                yield Finding(
-                    "not delivered", machine.name, name, is_guess=self._obstacles.has_cut_file(author)
-                )
+                yield Finding("not delivered", machine.name, name)
 
     def _surplus(self, machine: Machine) -> Iterator[Finding]:
         """Check that no checkpoint is delivered under two names, and that deleted ones do not pile up."""
@@ -239,7 +237,7 @@ class Oracle:
         for path, inside in found.items():
             twins = [other.name for other in found if other != path and inside and found[other] == inside]
             if path.name not in existing and existing.intersection(twins):
-                yield self._staying("delivered twice", machine, path.name)
+                yield Finding("delivered twice", machine.name, path.name, twins[0])
         for author in self.living:
             rotated = [path for path, inside in found.items() if inside & author.rotated]
             if len(rotated) > _MAX_ROTATED and not author.peer.status()["problems"]:
@@ -257,12 +255,7 @@ class Oracle:
             )
             later = [number(new.name) for new in kept if generation(new) > generation(old)]
             if not is_users and max(later, default=0) > number(old.name):
-                yield self._staying("deleted checkpoint stays", machine, old.name)
-
-    def _staying(self, fault: str, reader: Machine, name: str) -> Finding:
-        """Return the finding for a name that should have gone. A mirror may keep it, but must say so."""
-        is_named = any(is_reported(machine, name) for machine in self.living)
-        return Finding(fault, reader.name, name, is_guess=is_named and name in self._history.left_a_mirror)
+                yield Finding("deleted checkpoint stays", machine.name, old.name)
 
     def _repeated_games(self, machine: Machine) -> Iterator[Finding]:
         """Check that a trainer which reads every delivered file gets no game twice."""

@@ -201,6 +201,19 @@ def test_settle_time_ends_with_the_last_copy_at_any_size(tmp_path: Path, peers: 
     assert found["settle_seconds"] > 0
 
 
+@pytest.mark.parametrize(("pause", "commits", "wrong"), [(1, False, 0), (10, False, 1), (10, True, 0)])
+def test_save_that_arrives_in_parts_is_one_wrong_grouping(
+    tmp_path: Path, pause: int, commits: bool, wrong: int
+) -> None:
+    story = f"""
+        peers:
+          - {{name: a, share: [{{kind: models, mirror: true, commits: {commits}}}]}}
+          - {{name: b, deliver: [{{kind: models}}]}}
+        workload: [checkpoints: {{by: a, files: [x, y, z], size: 4 KiB, saves: 1, pause: {pause}}}]
+    """
+    expect(run_of(tmp_path, story).measures, wrong_groupings=wrong)
+
+
 def test_every_measure_was_computed_here_and_is_in_the_manual() -> None:
     manual = Path(ringgossip.__file__).parent / "docs/simulation.md"
     assert set(MEASURES) - set(re.findall(r"`(\w+)`", manual.read_text(encoding="utf-8"))) == set()

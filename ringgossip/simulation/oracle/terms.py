@@ -20,14 +20,17 @@ def require_terms(oracle: Oracle, record: Record, asked: Asked) -> None:
     lifetimes = {version.asked.lifetime for version in sources} | {rule.seconds for rule in rules}
     if life.lifetime and life.lifetime not in lifetimes:
         raise Violation("nothing_lost", "a version has a lifetime that no user gave", label(record))
-    if not life.lifetime and _needs_lifetime(oracle.machines[record.origin], record, asked):
+    was_offloaded = any(version.asked.offloads for version in named)  # Such a name is spared.
+    if not (life.lifetime or was_offloaded) and _needs_lifetime(
+        oracle.machines[record.origin], record, asked
+    ):
         raise Violation("space_returns", "a version lacks its lifetime", label(record))
     if life.pinned and record.key not in oracle.ever_pinned:
         raise Violation("space_returns", "a version has a pin that no user set", label(record))
-    if life.offloaded and not any(version.asked.offloads for version in named):
+    if life.offloaded and not was_offloaded:
         raise Violation("space_returns", "a version is marked although no user offloaded it", label(record))
 
 
 def _needs_lifetime(author: Machine, record: Record, asked: Asked) -> bool:
     has_rule = any(rule.seconds for rule in matching(author.retention, record.key) if rule in asked.rules)
-    return asked.cause is Cause.USER and not asked.offloads and (has_rule or asked.lifetime > 0)
+    return asked.cause is Cause.USER and (has_rule or asked.lifetime > 0)
