@@ -18,6 +18,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
+from math import inf
 from pathlib import Path
 
 from ringgossip.simulation.explore.drawing import POINTER, Data
@@ -115,12 +116,16 @@ class Oracle:
             if path.name == POINTER and self._shares_with("after") == SERIES and not machine.taken:
                 for target in data.decode().split()[1:]:
                     is_missing = _rule(machine, "models", target) and not any(machine.inbox.rglob(target))
-                    if is_missing and self._exists(target):
+                    if is_missing and self._exists(target, history.items[labels(data)[0]].saved_at):
                         yield Finding("pointer without its target", machine.name, target)
 
-    def _exists(self, name: str) -> bool:
-        """Return whether any disk has a finished model. If not, its pointer dangles for its author too."""
-        finished = {label for label, item in self._history.named(name).items() if item.is_finished}
+    def _exists(self, name: str, pointed_at: float = inf) -> bool:
+        """Return whether any disk has a model that was finished when its pointer was written.
+
+        If none has, that pointer is of no use on its author either.
+        """
+        named = self._history.named(name).items()
+        finished = {label for label, item in named if item.is_finished and item.saved_at <= pointed_at}
         own = (machine.work / "models" / name for machine in self._machines)
         copies = (machine.data / "replicas/models" for machine in self._machines)
         return bool(finished & labels_in(*own, *copies))

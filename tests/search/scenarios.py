@@ -13,7 +13,6 @@ from tests.search.disks import network_volumes
 from tests.search.history import History
 from tests.search.machine import Machine
 from tests.search.quiet import until_quiet
-from tests.search.seeding import seeded
 
 Start = Callable[[Machine], Awaitable[None]]
 MODELS, FILES = {"kind": "models"}, {"kind": "files"}
@@ -33,7 +32,6 @@ def on(**nodes: dict) -> Callable[[Callable[..., Awaitable[None]]], Callable[[Pa
                 for one in machines:
                     await one.stop()
 
-        @seeded(0)
         def test(tmp_path: Path) -> None:
             create_cluster(tmp_path / "authority", "search")
             machines = [
