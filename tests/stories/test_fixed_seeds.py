@@ -14,7 +14,15 @@ pytestmark = pytest.mark.slow
 KNOWN = known_failures(Path(__file__).with_name("known"))
 # Seeds, and how many saves the mirrors without commits group wrongly in them. A count may fall, but not rise.
 GATE = {"1..45": 5}
-RELEASE = {"91015 91142 91180 91257 91567 91796 670315": 9}
+RELEASE = {
+    "46..110": 2,
+    "111..180": 6,
+    "700000..700074": 0,
+    "700075..700149": 2,
+    "700150..700224": 6,
+    "700225..700299": 2,
+    "91015 91142 91180 91257 91567 91796 670315": 9,
+}
 
 
 def seeds_of(text: str) -> list[int]:

@@ -294,7 +294,10 @@ class Oracle:
             return ledger.covers(others, record)
         versions = [ledger.version_of[one] for one in later if not one.withdrawn]
         is_history = record.origin != name and any(one in later and one != record for one in held)
-        is_pointer = any(map(target_of, later))  # Its history only names data, and so fails no drain.
+        # A folder keeps versions of a file like `latest` unasked. They only name data, and fail no drain.
+        is_pointer = any(map(target_of, later)) or any(
+            version.asked.is_shared and version.asked.versions for version in versions
+        )
         if is_history and not is_pointer and len(later) <= min(one.versions[0] for one in versions):
             return any(one.root == record.root for one in others)
         # A rollback supersedes it too, although others have that content only as an older version.
