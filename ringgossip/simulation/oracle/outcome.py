@@ -213,7 +213,7 @@ class Outcome:
                 yield Violation("space_returns", "a lifetime has passed, and nothing is in the way", what)
             elif is_overdue and not shown.explains_expiry:
                 yield Violation("reports_true", "a lifetime has passed, and `status` is silent", what)
-            elif is_expired and held[-1] in ledger.rotated and ledger.was_shared(key):
+            elif is_expired and held[-1] in ledger.rotated and key.kind == "models":
                 if self._has_later_end(here, newest) and not self._may_be_leased(here, key):
                     yield Violation("space_returns", "more than one ended checkpoint stays", what)
             elif is_expired and self._has_newer(here, held[-1]):
