@@ -65,6 +65,17 @@ def talk(one: Keeper, other: Keeper, out: Out, now: float) -> list[bytes]:
     raise AssertionError("they never stop talking")
 
 
+def test_copies_still_count_while_a_long_list_arrives() -> None:
+    holder, replicas = PeerId(b"a" * 16), Keeper("b", 2, []).replica_map
+    first, last, gone = RECORDS[0:6:2]
+    replicas.note(Holding(b"".join(map(entry_of, (first, last, gone))), b""), holder)
+    replicas.receive(HoldingsDigest(2, bytes(16)), holder, ON, 10.0)
+    replicas.receive(HoldingsList(True, False, entry_of(first)), holder, ON, 10.0)
+    assert replicas.holders(last) == [holder]
+    replicas.receive(HoldingsList(False, True, entry_of(last)), holder, ON, 20.0)
+    assert replicas.take_dropped() == [entry_of(gone)]
+
+
 HELD = st.lists(st.sampled_from(RECORDS), max_size=5)
 
 
@@ -247,7 +258,7 @@ def test_lost_update_is_detected_by_the_next() -> None:
 
 
 def test_full_table_still_matches_the_digest(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MAX_PER_PEER", 3)
+    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map.MAX_PER_PEER", 3)
     one, other = Keeper("a", 1, RECORDS[:6]), Keeper("b", 2, [])
     talk(one, other, one.replica_map.link_opened(other.me, 0.0), 0.0)
     assert sum(one.me in other.replica_map.holders(record) for record in RECORDS) == 3
@@ -264,7 +275,7 @@ def test_full_table_still_matches_the_digest(monkeypatch: MonkeyPatch) -> None:
 
 
 def test_limit_is_reported_if_a_record_announced_the_copy_before_the_link_opened(monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MAX_PER_PEER", 0)
+    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map.MAX_PER_PEER", 0)
     alice, bob = PeerId(b"a" * 16), PeerId(b"b" * 16)
     [digest] = Keeper("a", 1, RECORDS[:1]).replica_map.link_opened(bob, 0.0)
     bobs_map = Keeper("b", 2, []).replica_map

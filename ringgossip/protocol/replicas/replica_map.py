@@ -35,7 +35,7 @@ ENTRY = 72
 PART = 1000  # entries in one message: 72 kB
 _MAX_PEERS = 8192
 _MAX_VERSIONS = 2_000_000
-_MAX_PER_PEER = 500_000  # per peer, so that one that invents holdings cannot fill the map
+MAX_PER_PEER = 500_000  # per peer, so that one that invents holdings cannot fill the map
 _MAX_BACKOFF = 8  # maximum multiple of the digest interval while nothing changes
 LIST_PAUSE = 5.0  # minimum seconds between two full lists for the same peer
 GATHER = 1.0  # seconds for which non-urgent updates are batched
@@ -73,8 +73,8 @@ class _Book:
     listed_at: float = -NEVER  # when we last sent this peer our full list
     asked: bool = False  # we requested a list, and its first part has not arrived
     was_complete: bool = False  # It has matched the peer's digest or full list at least once.
-    # While a full list is arriving: the entries that the book had before.
-    before: set[bytes] | None = None
+    # While a full list is arriving: the entries that the book had before, and that it has yet to name.
+    before: dict[bytes, None] | None = None
 
 
 class ReplicaMap:
@@ -289,23 +289,39 @@ class ReplicaMap:
                 self._deferred.pop(sender, None)
                 return self._send_updates(now) + self._list_all(sender), []
             case HoldingsList():
-                book = self._book(sender)
-                if message.first and book.asked:
-                    book.asked, book.before = False, self._empty(book)
-                if book.before is None:
-                    return [], []
-                before = book.before
-                added = [entry for entry in entries_of(message.entries) if self._add(book, entry)]
-                if message.last:
-                    book.before = None
-                    book.was_complete = True
-                return self._overfull(sender), [entry for entry in added if entry not in before]
+                new = self._apply_list(self._book(sender), message)
+                return ([], []) if new is None else (self._overfull(sender), new)
         return [], []
+
+    def _apply_list(self, book: _Book, part: HoldingsList) -> list[bytes] | None:
+        """Apply one part of a full list; return its new entries, or None if we did not request it.
+
+        What the list lacks is dropped only with its last part. A list of 200,000 entries takes seconds, in
+        which the holder's other artifacts would count as lost.
+        """
+        if part.first and book.asked:
+            # The entries that were left out are in the digest, and cannot be taken out of it one by one.
+            known = self._empty(book) if book.left_out else self._entries_in(book)
+            book.asked, book.before = False, dict.fromkeys(known)
+        if book.before is None:
+            return None
+        added = []
+        for entry in entries_of(part.entries):
+            if self._add(book, entry) and entry not in book.before:
+                added.append(entry)
+            book.before.pop(entry, None)
+        if part.last:
+            for entry in book.before:
+                if self._versions.get(entry, 0) >> book.slot & 1:
+                    self._drop(book, entry)
+            book.before = None
+            book.was_complete = True
+        return added
 
     def _overfull(self, peer: PeerId) -> Out:
         """Return a `LimitHit` if a peer has announced more copies than the per-peer limit."""
         book = self._book(peer)
-        is_full = book.left_out and book.count - book.left_out >= _MAX_PER_PEER
+        is_full = book.left_out and book.count - book.left_out >= MAX_PER_PEER
         return [LimitHit(peer, "copies that it says it holds")] if is_full else []
 
     def _compare(self, message: Holding | HoldingsDigest, sender: PeerId, now: float) -> Out:
@@ -352,7 +368,7 @@ class ReplicaMap:
         bit = 1 << book.slot
         holders = self._versions.get(entry)
         if holders is None:
-            if len(self._versions) >= _MAX_VERSIONS or book.count - book.left_out >= _MAX_PER_PEER:
+            if len(self._versions) >= _MAX_VERSIONS or book.count - book.left_out >= MAX_PER_PEER:
                 book.left_out += 1
                 book.count += 1
                 book.xor ^= fingerprint(entry)
@@ -387,13 +403,16 @@ class ReplicaMap:
         if not entries:
             del self._by_key[key_hash_of(entry)]
 
-    def _empty(self, book: _Book) -> set[bytes]:
+    def _entries_in(self, book: _Book) -> list[bytes]:
         bit = 1 << book.slot
-        entries = [entry for entry, holders in self._versions.items() if holders & bit]
+        return [entry for entry, holders in self._versions.items() if holders & bit]
+
+    def _empty(self, book: _Book) -> list[bytes]:
+        entries = self._entries_in(book)
         for entry in entries:
             self._drop(book, entry)
         book.count = book.xor = book.left_out = 0
-        return set(entries)
+        return entries
 
     def take_dropped(self) -> list[bytes]:
         """Return the entries that have lost a holder since the last call."""
