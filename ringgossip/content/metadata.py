@@ -59,7 +59,7 @@ def _name_problem(name: str) -> str | None:
         return "it has a backslash"
     if name.startswith("/"):
         return "it is absolute"
-    if ucd_3_2_0.normalize("NFC", name) != name:
+    if not name.isascii() and ucd_3_2_0.normalize("NFC", name) != name:
         return "its accents are stored as separate characters, as some Macs do (not Unicode NFC)"
     components = name.removesuffix("/").split("/")
     if len(components) > MAX_COMPONENTS:

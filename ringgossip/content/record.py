@@ -320,6 +320,8 @@ def _fitted(life: Life, withdrawn: bool, fits: Callable[[Life], bool]) -> Life:
 
 def dropped_protections(wanted: Life, signed: Life) -> list[str]:
     """Return what the user loses because a record had room only for `signed`, the worst first."""
+    if wanted == signed:
+        return []
     wanted, signed = _without_extras(wanted), _without_extras(signed)
     losses = []
     for protection in (*_PROTECTIONS, _TIMES):

@@ -84,6 +84,8 @@ class Layout:
         self.rescued = self.data / "rescued"
         self._entered: Counter[tuple[str, ...]] = Counter()  # the folders that `replica_folder` has open
         self._removing = Lock()
+        self._creating = Lock()
+        self._unsynced: dict[str, None] = {}  # the folders that have got a subfolder since their last sync
 
     # --- one process per store ----------------------------------------------------------
 
@@ -131,11 +133,14 @@ class Layout:
         return self.data.joinpath(*folders, base)
 
     @contextmanager
-    def replica_folder(self, kind: str, origin: str, name: str, *, create: bool) -> Iterator[tuple[int, str]]:
+    def replica_folder(
+        self, kind: str, origin: str, name: str, *, create: bool, syncs: bool = True
+    ) -> Iterator[tuple[int, str]]:
         """Yield a descriptor of a replica's parent folder, and the replica's base name.
 
         With `create`, missing folders are created and synced. Raises `StoreError` if a component is a symlink
         or not a folder, and `FileNotFoundError` if one is missing. `remove_empty` spares the open folder.
+        Without `syncs`, the caller calls `sync_new_folders` before it relies on them.
         """
         folders, base = _components(kind, origin, name, None)
         fd = os.open(self.data, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -143,10 +148,12 @@ class Layout:
         with self._removing:
             self._entered += entered
         try:
-            for folder in folders:
-                inner = self._enter(fd, folder, create)
+            for depth, folder in enumerate(folders):
+                inner = self._enter(fd, folders[:depth], folder, create)
                 os.close(fd)
                 fd = inner
+            if create and syncs:
+                self.sync_new_folders()
             yield fd, base
         finally:
             os.close(fd)
@@ -172,12 +179,22 @@ class Layout:
                     os.rmdir(self._prefix + "/".join(parts))  # noqa: PTH106  Building a `Path` is slow.
                 parts = parts[:-1]
 
-    def _enter(self, fd: int, folder: str, create: bool) -> int:
+    def sync_new_folders(self) -> None:
+        """Make the folders durable that any thread has created. The folders of many jobs share one parent."""
+        with self._creating:
+            for parent in list(self._unsynced):
+                with contextlib.suppress(FileNotFoundError):  # It was empty, and has been removed.
+                    sync_folder(self.data / parent)
+                del self._unsynced[parent]
+
+    def _enter(self, fd: int, above: list[str], folder: str, create: bool) -> int:
         if create:
-            with contextlib.suppress(FileExistsError):
+            with contextlib.suppress(OSError):
+                return os.open(folder, _OPEN_FOLDER, dir_fd=fd)
+            with self._creating, contextlib.suppress(FileExistsError):
                 _unlink_ended_folder(fd, folder)
                 os.mkdir(folder, dir_fd=fd)
-                sync_folder(fd)
+                self._unsynced["/".join(above)] = None
         try:
             return os.open(folder, _OPEN_FOLDER, dir_fd=fd)
         except FileNotFoundError:
@@ -257,7 +274,7 @@ class ReplicaFolders(contextlib.ExitStack):
         key = (kind, origin, name.removesuffix("/").rpartition("/")[0])
         if key not in self._open:
             self._open[key], _ = self.enter_context(
-                self._layout.replica_folder(kind, origin, name, create=True)
+                self._layout.replica_folder(kind, origin, name, create=True, syncs=False)
             )
         return self._open[key]
 
@@ -266,6 +283,7 @@ class ReplicaFolders(contextlib.ExitStack):
         if folder not in self._synced:
             self._synced[folder] = None
             try:
+                self._layout.sync_new_folders()
                 sync_folder(folder)
             except OSError as problem:
                 self._synced[folder] = problem

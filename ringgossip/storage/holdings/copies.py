@@ -210,6 +210,8 @@ class Copies:
         """
         if not place.is_database or place.kind is not PlaceKind.REPLICA:
             return
+        if any(record.is_jsonl for record in place.records[:1]):
+            return
         with place.rewriting:  # An update in place would take us for a reader.
             header = sqlite_files.read_header(place.path)
         if sqlite_files.is_in_wal_mode(header):

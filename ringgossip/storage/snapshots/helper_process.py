@@ -122,7 +122,7 @@ class HelperProcess:
         poll = select.poll()
         poll.register(answers, select.POLLIN)
         self._hung = False
-        work, since = _activity_of(process.pid), time.monotonic()
+        work, since = b"", time.monotonic()
         while not poll.poll(500):
             before, work, now = work, _activity_of(process.pid), time.monotonic()
             if self._closed:
