@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from artifacts import Origin, manifest_of
 
-from ringgossip.content.record import Record
+from ringgossip.content.record import Life, Record
 from ringgossip.protocol.download.download_queue import DownloadQueue
 
 ORIGIN = Origin()
@@ -33,6 +33,17 @@ def test_queue_orders_by_rank_then_rarity_without_duplicates() -> None:
     assert len(queue) == 3
     assert names(queue) == ["urgent", "rare", "common"]
     assert len(queue) == 0
+
+
+def test_latest_file_overtakes_a_long_queue_but_no_higher_rank() -> None:
+    queue = DownloadQueue(["games"], Random(1))
+    for number in range(300):
+        queue.put(record(f"old-{number}"), 1, 1)
+    life = Life(modified_ns=10**9, published_at=1000)
+    queue.put(ORIGIN.record(manifest_of(1, "new"), "new", "games", life=life), 1, 2)
+    queue.put(record("urgent"), 0, 1)
+    taken = names(queue)
+    assert taken[0] == "urgent" and "new" in taken[:3] and len(taken) == len(set(taken)) == 302
 
 
 def test_newer_version_replaces_older_and_put_back_keeps_position() -> None:

@@ -9,6 +9,8 @@ import json
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from heapq import heappop, heappush
+from itertools import islice
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
@@ -32,6 +34,7 @@ from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 # How long a new version waits for sidecars: if their record has arrived, and if the last version had some.
 _BUNDLE_SECONDS, _SIDECAR_SECONDS = 30.0, 3.0
 _FETCH_SECONDS: Final = 10.0
+_BACKLOG: Final = 128  # dirty slots
 
 
 class PutVersion(NamedTuple):
@@ -78,7 +81,9 @@ class Planner:
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
         self.entries = Entries()
         self.dirty: OrderedDict[Slot, None] = OrderedDict()
+        self._latest: list[tuple[int, Slot]] = []  # a heap of dirty slots, by the time of their files
         self.notes: dict[str, str] = {}  # path -> a warning about what it holds
+        self._is_turn_of_latest = False
         self.users: dict[str, Record] = {}  # paths for which the user's own file is the version that counts
         self.held: set[Slot] = set()  # those that keep an earlier version, for a pointer or a torn save
         self.may_have_older: dict[Slot, None] = {}  # slots for which `searches` is to ask other nodes
@@ -194,6 +199,9 @@ class Planner:
     def mark_artifact(self, key: ArtifactKey) -> None:
         """Like `mark`. If a folder has turned out to match no rule, check what has waited for it."""
         self.mark(slot := self.slot_of(key))
+        record = self.query.visible(key) if len(self.dirty) > _BACKLOG else None
+        if slot is not None and record is not None and not self.query.is_unlisted(key):
+            heappush(self._latest, (-record.life.saved_at, slot))
         for rule in self.rules if slot is None else ():
             if rule.may_match_inside(key.kind, key.name):
                 self._saves.schedule_dependants(Slot.of(key, rule.by_node))
@@ -228,6 +236,25 @@ class Planner:
                 self.mark(slot)
 
     # --- one slot ---------------------------------------------------------------------------------
+
+    def next_slots(self, count: int) -> list[Slot]:
+        """Return up to `count` dirty slots to check next, normally in the order in which they were marked.
+
+        Behind a backlog, as after a start with 200,000 files, every other call returns those whose files
+        were written last. A new game would otherwise wait for minutes.
+        """
+        if len(self.dirty) <= count:
+            self._latest.clear()
+        while self._latest and self._latest[0][1] not in self.dirty:
+            heappop(self._latest)
+        self._is_turn_of_latest = bool(self._latest) and not self._is_turn_of_latest
+        if not self._is_turn_of_latest:
+            return list(islice(self.dirty, count))
+        latest = [heappop(self._latest)[1] for _ in range(min(count, len(self._latest)))]
+        slots = [slot for slot in dict.fromkeys(latest) if slot in self.dirty]
+        for slot in reversed(slots):  # The driver may leave some for its next batch.
+            self.dirty.move_to_end(slot, last=False)
+        return slots
 
     def begin(self, slot: Slot) -> DeliverRule | None:
         """Take a dirty slot; return its rule, or None if a reload has left it without one."""

@@ -2,7 +2,8 @@
 
 `DownloadQueue` holds the versions that wait for a download slot. They are ordered by rank, then by fewest
 holders, then by weighted lottery: twice the weight gives twice the chance at every turn. To prevent
-starvation, one turn in nine goes to the version that has waited longest, whatever its rank.
+starvation, one turn in nine goes to the version that has waited longest, whatever its rank. In a long queue,
+every other turn goes to the file of the first rank that was written last, so a new game overtakes old ones.
 
 There is one heap per kind. A version has one entry however often it is wanted, and is pushed again only if
 its order changes, so repeated requests do not grow the heap. A deferred version (see `deferrals`) counts as
@@ -29,6 +30,7 @@ from ringgossip.protocol.core import NEVER, Draw, Out
 Entry = tuple[int, int, float, int, float, Record]
 
 _OLDEST_EVERY = 9  # One in this many turns goes to the entry that has waited longest.
+_LONG = 128  # entries of one kind
 
 
 class DownloadQueue:
@@ -42,6 +44,8 @@ class DownloadQueue:
         # The lottery's virtual clock for each (kind, rank, holder count); there are few such groups.
         self._clocks: dict[tuple[str, int, int], float] = {}
         self._turns = dict.fromkeys(self._heaps, 0)
+        # Heaps of (rank, -time of the file, entry), for the entries that joined a long queue.
+        self._latest: dict[str, list[tuple[int, int, Entry]]] = {kind: [] for kind in self._heaps}
         self._serial = 0
         self._deferred: dict[ArtifactKey, Record] = {}
 
@@ -100,6 +104,16 @@ class DownloadQueue:
         if len(heap) > 64 + 4 * len(entries):
             heap[:] = entries.values()
             heapify(heap)
+        latest = self._latest[record.kind]
+        if len(latest) > 4 * len(entries):
+            latest[:] = (row for row in latest if self._is_live(row[-1]))
+            heapify(latest)
+        if len(entries) > _LONG:
+            heappush(latest, (entry[0], -record.life.saved_at, entry))
+
+    def _is_live(self, entry: Entry) -> bool:
+        record = entry[-1]
+        return self._entries[record.kind].get(record.key) is entry
 
     def leave(self, key: ArtifactKey) -> None:
         """Remove an artifact from the queue."""
@@ -120,12 +134,17 @@ class DownloadQueue:
 
         Without `may_be_oldest`, the slot is one that only the first rank has earned.
         """
-        self.first_rank(kind)
+        rank = self.first_rank(kind)
         self._turns[kind] += 1
         entries = self._entries[kind]
         if may_be_oldest and self._turns[kind] >= _OLDEST_EVERY:
             self._turns[kind] = 0
             return entries.pop(next(iter(entries)))
+        latest = self._latest[kind]
+        while latest and not self._is_live(latest[0][-1]):
+            heappop(latest)
+        if latest and latest[0][0] == rank and self._turns[kind] % 2:
+            return entries.pop(heappop(latest)[-1][-1].key)
         entry = heappop(self._heaps[kind])
         self._clocks[kind, entry[0], entry[1]] = entry[2]
         return entries.pop(entry[-1].key)
