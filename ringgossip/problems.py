@@ -81,6 +81,7 @@ CODES: Final = {
     "disk_size_unknown": WARNING,
     "disk_filling": WARNING,
     "protection_dropped": WARNING,
+    "many_artifacts": WARNING,
     "names_running_out": WARNING,
     "https_port_closed": WARNING,
     "status_port_open": WARNING,

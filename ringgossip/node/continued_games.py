@@ -8,7 +8,6 @@ That is still a guess: nothing is deleted or hidden, and the user decides.
 import os
 import shlex
 import sqlite3
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,6 +18,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.locations import AUTHORITY
+from ringgossip._base.passes import rest_after
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.sharing.continuations import possible_continuations
@@ -30,7 +30,6 @@ from ringgossip.storage.published.sources import is_missing
 from ringgossip.storage.snapshots.samples import Overlap, overlap_of_copies
 
 CHECK_INTERVAL = 5.0
-_MAX_DUTY: Final = 0.002  # of one core, for listing the pairs
 _MAX_PAIRS: Final = 200  # comparisons in one round
 _MAX_WARNINGS: Final = 5
 _SAMPLE_BYTES: Final = 1 << 16  # at each end of JSON Lines
@@ -91,15 +90,11 @@ class ContinuedGames:
         """Compare until cancelled."""
         poll = Poll(CHECK_INTERVAL, max_factor=2)
         while True:
-            began = time.thread_time()
-            due = self._due()
-            seconds = time.thread_time() - began
-            await self._compare(due)
+            await self._compare(self._due())
             if self._continued:
                 find = partial(self._find_deliveries, list(self._continued))
                 self._delivered = await self._engine.pools.folders.call(find)
-            if seconds > _MAX_DUTY * CHECK_INTERVAL:
-                await trio.sleep(seconds / _MAX_DUTY - CHECK_INTERVAL)
+            await trio.sleep(rest_after(self._query.held_count()))
             await poll.wait(has_work=bool(self._compared))
 
     def _find_deliveries(self, records: list[Record]) -> dict[Record, Path]:

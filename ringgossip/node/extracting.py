@@ -13,6 +13,7 @@ from typing import BinaryIO, Final, NamedTuple
 import trio
 
 from ringgossip._base.disks import threshold
+from ringgossip._base.passes import rest_after
 from ringgossip._base.signature import Signature
 from ringgossip.collecting.extracting import Unextractable, open_versions, write_extract
 from ringgossip.collecting.extracting_lines import write_line_extract
@@ -61,9 +62,11 @@ class Extractor:
 
     async def run(self) -> None:
         """Extract until cancelled."""
+        sweep_at = trio.current_time()
         for round_ in count(1):
             await next_tick(INTERVAL)
-            if round_ % _ROUNDS_PER_SWEEP == 0:
+            if round_ % _ROUNDS_PER_SWEEP == 0 and trio.current_time() >= sweep_at:
+                sweep_at = trio.current_time() + rest_after(self._core.query.held_count())
                 self._engine.perform(self._core.end_outdated_extracts(trio.current_time()))
             with suppress(OperationFailed):  # Housekeeping reports a disk that fails.
                 if self._core.query.extractable():

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from ringgossip._base.locations import AUTHORITY
+from ringgossip._base.passes import rest_after
 from ringgossip._base.text import bytes_text, count_text
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
@@ -75,8 +76,13 @@ class GoneNodes:
     async def run(self) -> None:
         """Count and store the absences, until cancelled."""
         stored = dict(self._absences.table)
+        observe_at = trio.current_time()
         while True:
-            self.observe()
+            if trio.current_time() >= observe_at:
+                self.observe()
+                observe_at = trio.current_time() + rest_after(self._query.catalog_size())
+            else:  # A new absence is thus counted from later, and its node is never retired too early.
+                self._absences.advance(trio.current_time())
             table = dict(self._absences.table)
             if _is_outdated(stored, table):
                 with suppress(OSError, OperationFailed):  # Housekeeping reports a disk that fails.

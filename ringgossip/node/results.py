@@ -5,7 +5,7 @@ them, so keys may be added but never renamed.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -22,7 +22,8 @@ from ringgossip.protocol.links.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
 from ringgossip.protocol.replicas.predecessors import FORKED, Stays
-from ringgossip.protocol.requests.answers import DrainReport, Short, SyncReport, SyncRequest
+from ringgossip.protocol.replicas.repair import Shortage
+from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.status.reports import Amount, Arrival, NodeView, problems_of
 from ringgossip.protocol.status.views import ArtifactView, Found
 from ringgossip.results import Artifact, BreakerShape, DrainResult, SyncResult
@@ -286,12 +287,12 @@ def _terms_to_json(core: "PeerCore", record: Record) -> dict[str, Any]:
     }
 
 
-def copies_to_json(below: Sequence[Short]) -> dict[str, Any]:
+def copies_to_json(shortage: Shortage) -> dict[str, Any]:
     """Return the number of under-replicated artifacts, the age of the oldest, and the ten most at risk."""
     return {
-        "below_copies": len(below),
-        "oldest_below_copies_seconds": max((short.age for short in below), default=0.0),
-        "most_endangered": [asdict(short) for short in below[:10]],
+        "below_copies": shortage.artifacts,
+        "oldest_below_copies_seconds": shortage.oldest,
+        "most_endangered": [asdict(short) for short in shortage.worst],
     }
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from ringgossip._base.passes import SMALL_BYTES, Rounds
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -20,6 +21,7 @@ from ringgossip.protocol.policy.wanting import selects
 
 _MAX_VERSIONS: Final = 64  # of a timeline; beyond that, neighbours are merged, which can only overstate a lag
 _MAX_ARREARS: Final = 1024
+_SMALL_PER_CALL: Final = 100
 
 
 class _Learned(NamedTuple):
@@ -74,9 +76,18 @@ class Arrears:
         self._replica_map = context.replica_map
         self._placement = context.placement
         self._transfer = context.transfer
+        self._own_live = Rounds(self._own_live_files, self._is_small, _SMALL_PER_CALL)
+
+    def _own_live_files(self) -> Iterator[ArtifactKey]:
+        own = self._context.inventory.by_origin.get(self._name, ())
+        return (record.key for record in own if KINDS[record.kind].live)
+
+    def _is_small(self, key: ArtifactKey) -> bool:
+        record = self._versions.visible(key)
+        return record is None or record.size < SMALL_BYTES
 
     def all(self) -> Iterator[Arrear]:
-        """Yield the arrears, some of them twice. This passes over all versions that we hold."""
+        """Yield the arrears, some of them twice. Each call covers only some of our small files."""
         transfer = self._transfer
         incoming = chain(
             (pull.record for pull in transfer.pulls()),
@@ -86,8 +97,8 @@ class Arrears:
             refused_for_room(self._context),
         )
         yield from filter(None, (self.of(record.key, self._me) for record in incoming))
-        for record in self._versions.all_visible():
-            if record.origin == self._name and KINDS[record.kind].live:
+        for key in self._own_live.turn():
+            if (record := self._versions.visible(key)) is not None:
                 lacking = (
                     peer for peer in self._audience(record) if not self._replica_map.has_copy(peer, record)
                 )

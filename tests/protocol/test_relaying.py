@@ -42,7 +42,7 @@ class Someone:
         context = context_of(
             signer=SIGNERS[name],
             boot=boot,
-            inventory=SimpleNamespace(versions=lambda: self.holds),
+            inventory=self,
             dialing=SimpleNamespace(peers=lambda: self.links, linked=lambda peer: peer in self.links),
             membership=SimpleNamespace(
                 member=lambda peer: Member(
@@ -58,6 +58,11 @@ class Someone:
             lambda peer: self.booked,
             lambda: self.counted,
         )
+
+    @property
+    def by_origin(self):
+        origins = dict.fromkeys(record.origin for record in self.holds)
+        return {origin: [record for record in self.holds if record.origin == origin] for origin in origins}
 
     def hold(self, record: Record, now: float) -> list[Relayed]:
         self.holds.append(record)

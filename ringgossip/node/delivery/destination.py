@@ -20,6 +20,7 @@ import trio
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
+from ringgossip._base.passes import Rounds
 from ringgossip.config import DeliverRule
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
@@ -39,6 +40,7 @@ from ringgossip.storage.files.disk import ChunkMissing, store_error
 
 SWEEP_SECONDS = 5.0
 _SWEEP_PATHS: Final = 250
+_SMALL_PER_SWEEP: Final = 100
 _SMALL_BYTES: Final = 1 << 20  # A larger file goes alone, or it would delay the others of its batch.
 _MAX_SMALL_FILES: Final = 64  # in one batch, unless they are one save
 # Each file that arrives has its whole save looked up again. A pause after each such lookup bounds their share
@@ -111,7 +113,7 @@ class Destination:
         self._files: DeliveryFolder | None = None
         self._open_by = trio.current_time() + _OPEN_SECONDS
         self._pending: dict[Slot, _Pending] = {}
-        self._unswept: list[str] = []
+        self._rounds = Rounds(lambda: list(self.planner.entries), self._is_small, _SMALL_PER_SWEEP)
         self._warned: set[str] = set()  # paths delivered while the bucket was unread
         self._waiters: dict[Slot, list[_Waiter]] = {}
         self._is_laid_out = False  # whether the ledger's paths were compared with the rules in effect
@@ -124,8 +126,7 @@ class Destination:
     @property
     def count(self) -> int:
         """The number of delivered files and folders, sidecars included."""
-        entries = list(self.planner.entries.values())
-        return sum(1 for entry in entries if (entry.contents or entry.signature) and not entry.is_away)
+        return self.planner.entries.present
 
     def sharing_journals(self) -> list[Path]:
         """Return the copies of databases that are replaced although their readers use a WAL."""
@@ -299,12 +300,15 @@ class Destination:
             elif number % 1000 == 999:
                 await trio.lowlevel.checkpoint()
 
+    def _is_small(self, path: str) -> bool:
+        entry = self.planner.entries.get(path)
+        record = None if entry is None else self.planner.query.visible(entry.key)
+        return record is None or record.size <= _SMALL_BYTES
+
     async def _sweep(self, files: DeliveryFolder) -> None:
         await self._thread.call(self._orders.locate)
         entries = files.ledger.entries
-        self._unswept = self._unswept or list(entries)
-        batch = self._unswept[-_SWEEP_PATHS:]
-        del self._unswept[-_SWEEP_PATHS:]
+        batch = list(islice(self._rounds.turn(), _SWEEP_PATHS))
         for path in await self._thread.call(partial(files.changed, batch)) if batch else ():
             entry = entries.get(path)
             if entry is not None and (slot := self.planner.slot_of(entry.key)) and slot not in self._pending:
@@ -337,7 +341,7 @@ class Destination:
     async def _gather(self, files: DeliveryFolder) -> list[_Turn]:
         """Begin the turns of the first dirty slots; return those with a job, and end the others."""
         batch: dict[str, _Turn] = {}
-        for slot in list(islice(self.planner.dirty, _MAX_SMALL_FILES)):
+        for slot in self.planner.next_slots(_MAX_SMALL_FILES):
             if not is_independent(slot.path, batch):
                 continue
             turn = await self._begin(files, slot)

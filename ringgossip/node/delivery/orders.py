@@ -44,9 +44,13 @@ class Orders:
             self.real = real
 
     def _shares_of(self, slot: Slot) -> list[ShareFolder]:
-        target = self.real / slot.path
-        above = ((top, share) for top, share in self._shares or () if target.is_relative_to(top))
-        return [share for top, share in above if fits(str(target.relative_to(top)), share.match)]
+        target = f"{self.real}/{slot.path}"  # `Path.relative_to` would cost more than a small delivery.
+        tops = ((f"{top}/", share) for top, share in self._shares or ())
+        return [
+            share
+            for top, share in tops
+            if f"{target}/".startswith(top) and fits(target[len(top) :], share.match)
+        ]
 
     def is_mirrored(self, slot: Slot) -> bool:
         """Return whether a slot's path is in a folder that this node mirrors."""
@@ -83,7 +87,7 @@ class Orders:
         if source is None and not appends:
             return None
         shares = self._shares_of(slot)
-        mirrored = self.is_mirrored(slot)
+        mirrored = any(share.mirror for share in shares)
         # A restored file is not going to be published, so it is reported without that delay.
         is_restored = core.query.is_overtaken(record.key) and not rule.replace
         settle = [share.settle_seconds + (0.0 if is_restored else _PUBLISH_SECONDS) for share in shares]

@@ -94,8 +94,5 @@ async def sample_disk(forecast: DiskForecast, engine: Engine) -> None:
     """Add a sample to `forecast` every `INTERVAL` seconds, until cancelled."""
     while True:
         if (disk := engine.core.query.disk()) is not None:
-            held: Counter[str] = Counter()
-            for record in engine.core.query.held():
-                held[record.kind] += record.size
-            forecast.add(trio.current_time(), disk, held)
+            forecast.add(trio.current_time(), disk, engine.core.query.held_bytes())
         await trio.sleep(INTERVAL)

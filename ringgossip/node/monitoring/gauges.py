@@ -20,7 +20,7 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
     assert ours is not None
     states = Counter(member.state for member in query.recent_members(now))
     # Alerts use the age, so that leaves out the time for which repair awaits a holder.
-    below, oldest = query.count_short(), max(query.missing_copies(now), default=0.0)
+    below, oldest = query.count_short(), query.longest_shortage(now)
     breakers = Counter(breaker.state for _, breaker in query.breakers(now))
     return {
         "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),

@@ -1,16 +1,19 @@
 """What a running peer reports about itself: the JSON of `status`, its problems and its health."""
 
+import math
 import os
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
+from ringgossip._base.passes import Survey
 from ringgossip._base.text import count_text
 from ringgossip.config import PeerConfig
 from ringgossip.content.sidecars import is_bundle, subject_of
@@ -25,6 +28,7 @@ from ringgossip.node.event_listeners import Listener
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
+from ringgossip.node.monitoring.artifact_counts import ArtifactCounts
 from ringgossip.node.monitoring.disk_forecast import DiskForecast
 from ringgossip.node.monitoring.gauges import gauges_of
 from ringgossip.node.monitoring.health import Facts, Watch, health_of, problems_in, summary_of
@@ -51,6 +55,7 @@ from ringgossip.problems import HEALTHY, NOTE, Problem, problem
 from ringgossip.protocol.core import BY_BULK
 from ringgossip.protocol.status.views import TransferView, UploadView
 from ringgossip.results import BreakerShape, Health
+from ringgossip.storage.upkeep.usage import Stored
 
 _REPORT_INTERVAL = 5.0
 _REPORT_SHARE = 0.002  # of one core; a peer with very many artifacts reports less often
@@ -102,6 +107,8 @@ class Monitor:
         self.gone = GoneNodes(engine)
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)
+        self._counts = ArtifactCounts(engine)
+        self._stored = Survey[Stored]()
         self._outcomes = _Outcomes()
         self._fixed: list[Problem] = []  # found at startup
         self._watch = Watch(engine)
@@ -131,7 +138,11 @@ class Monitor:
         problems = [Problem.read(one) for one in health.problems]
         members = self.recent_members()
         outcomes = self._outcomes
-        stored = engine.store.stored(core.query.is_backup_copy)
+        held = core.query.held_count()
+        add_up = partial(engine.store.stored, core.query.is_backup_copy)
+        # The sizes are added up again early if their total has changed by about a tenth.
+        scale = round(10 * math.log1p(core.query.held_bytes().total()))
+        stored = self._stored.get(add_up, count=held, now=now, situation=scale)
         counters = {
             "chunk_bytes_received": 0,
             "chunk_bytes_sent": 0,
@@ -158,8 +169,8 @@ class Monitor:
                 "strategy": self.config.strategy,
                 "interval_seconds": self.config.interval_seconds,
                 "plans": {kind: plan_to_json(core.query.plan(kind)) for kind in KINDS},
-                "artifacts": core.query.listed_here()[0],
-                "held": len(core.query.held()),
+                "artifacts": health.details["artifacts"],
+                "held": held,
                 "missing": self.missing,
                 "lost": core.query.lost(),
                 "transfers": len(core.query.pulls()),
@@ -169,7 +180,7 @@ class Monitor:
                     None if outcomes.last_completed is None else now - outcomes.last_completed
                 ),
                 "budget": self.budget_spent() or None,
-                **copies_to_json(core.query.below_copies(now)),
+                **copies_to_json(core.query.shortage(now)),
                 "lag_seconds": self.lag.seconds(),
                 "missing_seconds": outcomes.missing_seconds(self.missing, now),
             },
@@ -244,6 +255,7 @@ class Monitor:
             *self._shares.problems(),
             *self.lag.problems(),
             *self.gone.problems,
+            *self._counts.problems(),
             *self.continued_games.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),
@@ -321,7 +333,7 @@ class Monitor:
     @property
     def listed_here(self) -> tuple[int, int]:
         """The number of listed artifacts, and of those whose newest version is readable locally."""
-        return self._engine.core.query.listed_here()
+        return self._counts.listed_here()
 
     @property
     def counters(self) -> dict[str, int]:
@@ -379,5 +391,5 @@ class Monitor:
 
     def below_copies(self) -> tuple[int, float]:
         """Return the number of under-replicated artifacts, and the age in seconds of the oldest gap."""
-        below = self._engine.core.query.below_copies(trio.current_time())
-        return len(below), max((short.age for short in below), default=0.0)
+        shortage = self._engine.core.query.shortage(trio.current_time())
+        return shortage.artifacts, shortage.oldest

@@ -125,6 +125,7 @@ class Entries(dict[str, Entry]):
 
     def __init__(self) -> None:
         self._index: dict[tuple[str, str], set[str]] = {}  # the paths that have each of the `_labels`
+        self.present = 0  # how many paths have a file or folder
 
     def put(self, path: str, entry: Entry) -> None:
         self._relabel(path, entry)
@@ -135,6 +136,7 @@ class Entries(dict[str, Entry]):
         del self[path]
 
     def _relabel(self, path: str, entry: Entry | None) -> None:
+        self.present += _is_present(entry) - _is_present(self.get(path))
         before, after = _labels(self.get(path)), _labels(entry)
         for label in after - before:
             self._index.setdefault(label, set()).add(path)
@@ -154,6 +156,10 @@ class Entries(dict[str, Entry]):
     def with_root(self, root: str) -> list[Entry]:
         """Return the entries of the versions with this content."""
         return list(filter(None, map(self.get, list(self._index.get(("root", root), ())))))
+
+
+def _is_present(entry: Entry | None) -> bool:
+    return entry is not None and bool(entry.contents or entry.signature) and not entry.is_away
 
 
 def _labels(entry: Entry | None) -> set[tuple[str, str]]:

@@ -38,6 +38,8 @@ class Positions:
         self._series = series
         self._highest: dict[str, int] = {}  # by kind
         self._batches: dict[tuple[str, str], _Batch] = {}  # the last one, by kind and pattern
+        # The same for the files that were there at this start. A new save may overtake some of them.
+        self._at_start: dict[tuple[str, str], _Batch] = {}
 
     def assign(self, draft: Draft, life: Life) -> int:
         """Return `Life.position` for a new version with these terms; 0 if the record need not state it."""
@@ -47,6 +49,8 @@ class Positions:
         if draft.kind not in self._highest:
             self._restore(draft.kind)
         batch = self._batch_for(draft.kind, draft.name, life)
+        if life.preexisting and numbers(draft.name) and life.saved_at > 0:
+            batch = self._at_start.setdefault((draft.kind, pattern_of(draft.name)), batch)
         at = self._choose(draft, life, batch)
         self._add(draft.kind, draft.name, batch, at)
         is_implied = at == life.saved_at and not life.newest

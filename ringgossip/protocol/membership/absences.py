@@ -41,8 +41,7 @@ class Absences:
 
     def observe(self, listed: Iterable[Record], living: Container[str], now: float) -> None:
         """Add the time since the last call to the absence of each author that is still gone."""
-        step = now - self._observed_at
-        self._observed_at = now
+        self.advance(now)
         self.records = {}
         for record in listed:
             if record.origin not in living:
@@ -53,11 +52,18 @@ class Absences:
             before = self.table.get(node)
             if before is None or published_at > before.published_at:
                 table[node] = Absence(0.0, published_at)
-            elif step > _MAX_STEP:
-                table[node] = before
             else:
-                table[node] = before._replace(seconds=before.seconds + step)
+                table[node] = before
         self.table = table
+
+    def advance(self, now: float) -> None:
+        """Like `observe`, if the same authors are gone, and without a pass over their records."""
+        step = now - self._observed_at
+        self._observed_at = now
+        if step <= _MAX_STEP:
+            self.table = {
+                node: gone._replace(seconds=gone.seconds + step) for node, gone in self.table.items()
+            }
 
     def may_be_back(self, node: str, now: float) -> bool:
         """Return whether a node may have returned while this peer was off, and is yet to be met."""

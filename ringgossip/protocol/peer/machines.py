@@ -158,6 +158,7 @@ class Machines:
             now=now,
             disk=disk_at_start(restored),
             visible=lambda key: self.versions.visible(key),
+            is_downloading=lambda key: self.transfer.wanted(key) is not None,
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
             would_evict=lambda record: self.keep.would_evict(record),
             is_needed=lambda record: self.needs.is_needed(record),

@@ -262,6 +262,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
         m.survivors.copy_dropped(entry, now)
         if newest := m.catalog.in_memory(key_hash_of(entry)):
             m.backups.holders_changed(newest, now)
+            m.repair.copy_dropped(newest.key)
     if not entries:
         return out
     name = m.membership.name_of(holder)

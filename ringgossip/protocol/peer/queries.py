@@ -25,6 +25,7 @@ from ringgossip.protocol.peer.verbs import offload
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import Heard
 from ringgossip.protocol.replicas.copies import Purpose, are_enough
+from ringgossip.protocol.replicas.repair import MAX_WORST, Shortage
 from ringgossip.protocol.requests.answers import Short, SyncProgress
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Waiting
@@ -157,11 +158,16 @@ class Queries(MemberQueries):
         self.has_receiver = m.unsent_versions.has_receiver
         self.expects_receiver = m.unsent_versions.expects_receiver
         self.missing_copies = m.repair.missing_copies
+        self.longest_shortage = m.repair.longest_shortage
         self.count_short = m.repair.count_short
         self.artifact = views.artifact_view
         self.artifacts = views.artifacts
         self.receipt = views.receipt
-        self.listed_here = views.listed_here
+        self.is_readable_here = views.is_readable_here
+        self.catalog_size = m.catalog.__len__
+        self.unsent_count = m.unsent_versions.count
+        self.held_count = m.inventory.count
+        self.held_bytes = m.inventory.bytes_by_kind
         self.search = search.find
 
         # The bucket.
@@ -325,6 +331,12 @@ class Queries(MemberQueries):
             *m.authorship.problems(),
             *m.authorship.models_gone_back(now),
         ]
+
+    def shortage(self, now: float) -> Shortage:
+        """Return a summary of `below_copies`, which is cheap even if every artifact lacks a copy."""
+        newest, earlier = self._m.repair.shortage(now), self._m.earlier.below()
+        oldest = max([newest.oldest, *(short.age for short in earlier)])
+        return Shortage(newest.artifacts + len(earlier), oldest, [*newest.worst, *earlier][:MAX_WORST])
 
     def below_copies(self, now: float) -> list[Short]:
         """Return the under-replicated versions that this peer repairs, the most endangered first."""

@@ -104,6 +104,7 @@ class Rules:
         now: float,
         disk: DiskUse | None = None,
         visible: Callable[[ArtifactKey], Record | None] = lambda key: None,
+        is_downloading: Callable[[ArtifactKey], bool] = lambda key: True,
         is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False,
         would_evict: Callable[[Record], bool] = lambda record: False,
         is_needed: Callable[[Record], bool] = lambda record: False,
@@ -130,6 +131,7 @@ class Rules:
         self._alive = alive
         self._held_sequence = held_sequence
         self._visible = visible
+        self._is_downloading = is_downloading  # or waiting to
         self._is_unreadable = is_unreadable
         # Not persisted: a user who raises the limits and restarts the peer expects it to receive again.
         self._disk_stopped = disk_stops(False, disk, settings.disk)
@@ -166,6 +168,7 @@ class Rules:
         self._unsettled_since = now
         self._scan: Iterator[Record] | None = None
         self._scan_position = 0  # records scanned since the last complete scan
+        self.rescans = 0  # Each follows a change that may affect the holders of any artifact.
         self._scan_at = self._settled_at
 
     # --- this node --------------------------------------------------------------------------------
@@ -707,6 +710,7 @@ class Rules:
         if now < self._scan_at:
             return []
         if self._scan is None:
+            self.rescans += 1
             records = list(self.catalog.records())
             # Resume where the last scan stopped, so that frequent membership changes starve no record.
             cut = self._scan_position % max(1, len(records))
@@ -718,10 +722,27 @@ class Rules:
                 self._scan, self._scan_at, self._scan_position = None, NEVER, 0
                 return out
             self._scan_position += 1
+            if self._needs_no_decision(record):
+                continue
             verdict = self.wanting(record)
             out.append(WantChanged(record, bool(verdict), verdict.code if isinstance(verdict, No) else ""))
         self._scan_at = now + self._timing.scan_pause
         return out
+
+    def _needs_no_decision(self, record: Record) -> bool:
+        """Return whether a rescan can skip a record, which is far cheaper than finding its holders.
+
+        That is so for a version that we hold for our own use, and for one that we have nothing to do with
+        while so many members want it that no backup holder is chosen.
+        """
+        if self._is_downloading(record.key):
+            return False
+        visible = self._visible(record.key)
+        if not self.is_backup_copy(record):
+            return visible == record
+        if visible is not None or self.is_asked(record) or self.settings.want_filters:
+            return False
+        return self.storage_group is None and not self.census_of(record).may_need_backups()
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

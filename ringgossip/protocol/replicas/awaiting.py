@@ -20,6 +20,7 @@ from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from ringgossip._base.passes import Survey
 from ringgossip._base.text import count_text, names_text, seconds_text, utc_text
 from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
@@ -58,6 +59,7 @@ class Awaiting:
         self._rules = context.rules
         self._replica_map = context.replica_map
         self._absences: dict[PeerId, _Absence] = {}
+        self._delayed = Survey[tuple[int, list[PeerId]]]()
         self._distance = _UsualDistance(context.settings.routine.spread_within, context.started_at)
 
     # --- queries ----------------------------------------------------------------------------------
@@ -118,14 +120,24 @@ class Awaiting:
 
     def problems(self, now: float) -> list[Problem]:
         """Return a note while repair waits for other holders of our copies."""
-        held = self._context.versions.all_visible() if self._absences else ()
-        missed = [awaited for awaited in map(self._missed, held) if awaited]
-        if not missed:
+        if not self._absences:
             return []
-        peers = dict.fromkeys(peer for awaited in missed for peer in awaited)
-        artifacts = count_text(len(missed), "artifact")
+        count, peers = self._delayed.get(
+            self._count_delayed,
+            count=self._context.inventory.count(),
+            now=now,
+            situation=list(self._absences),
+        )
+        if not count:
+            return []
+        artifacts = count_text(count, "artifact")
         text = f"the repair of {artifacts} waits for {self._names_and_times(peers, now)}"
         return [problem("holders_awaited", text, "to copy them sooner, lower `repair_after_seconds`")]
+
+    def _count_delayed(self) -> tuple[int, list[PeerId]]:
+        """Return how many of our copies await another holder, and those holders."""
+        missed = [awaited for awaited in map(self._missed, self._context.versions.all_visible()) if awaited]
+        return len(missed), list(dict.fromkeys(peer for awaited in missed for peer in awaited))
 
     def _missed(self, record: Record) -> list[PeerId]:
         """Return the awaited holders, unless the artifact has enough copies without them."""

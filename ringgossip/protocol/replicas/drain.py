@@ -9,12 +9,15 @@
 - Every stop is a drain, by default a *brief* one: one copy is enough, and our own versions go first. A stop
   has no second try, so it also waits for an expected receiver of what is unsent, and until a node that wants
   our latest changes has them.
+- A stop has only seconds. Of very many versions that enough nodes have announced, it covers a sample.
 """
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
+from heapq import nlargest
 from typing import Final, NamedTuple
 
+from ringgossip._base.passes import rest_after
 from ringgossip.content.pointers import is_saved_pointer, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import save_of
@@ -54,6 +57,7 @@ _WINDOW_BYTES: Final = 2 * 2**20
 _TICK: Final = 0.5  # seconds between checks of the members that we rely on, and of the handover
 _RECENT: Final = 300.0  # seconds; a node that still lacks an older version has probably evicted it
 _BATCH: Final = 1000  # artifacts counted per input
+_SAMPLE: Final = 32  # versions with the same holders
 
 
 class _Question(NamedTuple):
@@ -150,6 +154,8 @@ class Drain:
             run.is_brief &= is_brief
             run.is_stop |= is_stop
             held = sorted(self._context.inventory.versions(), key=lambda one: not self._is_own(one))
+            if is_stop and rest_after(len(held)):
+                held = self._without_announced(run, held)
             for key in dict.fromkeys(record.key for record in held):
                 self._cover(run, key, now)
         run.deadlines[ticket] = now + seconds
@@ -212,6 +218,26 @@ class Drain:
         return [problem("leaving", text, "restart the peer if it stays")] if self._rules.is_leaving else []
 
     # --- what is covered --------------------------------------------------------------------------
+
+    def _without_announced(self, run: _Run, held: list[Record]) -> list[Record]:
+        """Return the versions that a stop covers, our latest first.
+
+        Asking the trainer to pledge each of 200,000 old files would use up the time for the last games. A
+        version is left out if enough linked members that stay have announced exactly that version, and a
+        sample of the others that they hold is covered. So a holder that has just died still fails the stop.
+        """
+        covered = []
+        groups: dict[tuple[str, bool, tuple[PeerId, ...]], list[Record]] = {}
+        for record in held:
+            holders = tuple(self._context.replica_map.holders(record))
+            groups.setdefault((record.kind, self._is_own(record), holders), []).append(record)
+        for (kind, _, holders), records in groups.items():
+            staying = self._placement.staying(filter(self._context.dialing.linked, holders))
+            copies = self._placement.on_nodes(records[0], staying)
+            target = max(1, min(self._wanted(records[0]), self._placement.max_copies(kind)))
+            is_announced = are_enough(self._purpose(run, records[0]), copies, target=target)
+            covered += nlargest(_SAMPLE, records, key=_published_at) if is_announced else records
+        return sorted(covered, key=lambda record: (not self._is_own(record), -_published_at(record)))
 
     def _cover(self, run: _Run, key: ArtifactKey, now: float) -> None:
         """Replace the items of an artifact by the versions that we hold now."""
@@ -616,6 +642,10 @@ class Drain:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._stays_at if self._run is None else self._run.wake_at
+
+
+def _published_at(record: Record) -> int:
+    return record.life.published_at
 
 
 def _in_order(run: _Run, items: Iterable[_Item]) -> list[_Item]:

@@ -7,6 +7,7 @@ The newest version of an artifact is visible. An older one is stored as `name@se
 no claim (`claims.py`) keeps it.
 """
 
+from collections import Counter
 from collections.abc import Callable, Container, Mapping
 
 from ringgossip._base.bit_set import BitSet
@@ -31,6 +32,8 @@ class Inventory:
         self._on_change = on_change
         self._complete: dict[bytes, list[Record]] = {}
         self._series: dict[int, dict[Record, None]] = {}
+        self.by_origin: dict[str, dict[Record, None]] = {}  # every version held; do not change it
+        self._bytes: Counter[str] = Counter()
         self.additions = 0  # how many versions were added; it shows that nothing has arrived
         self.partial: dict[bytes, tuple[Record, BitSet]] = {}
         # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
@@ -46,6 +49,8 @@ class Inventory:
         if record not in records:
             records.append(record)
             self.additions += 1
+            self.by_origin.setdefault(record.origin, {})[record] = None
+            self._bytes[record.kind] += record.size
             if record.series:
                 self._series.setdefault(record.series, {})[record] = None
             self._on_change(record, True)
@@ -56,6 +61,10 @@ class Inventory:
         records = self._complete.get(record.root)
         if records and record in records:
             records.remove(record)
+            del self.by_origin[record.origin][record]
+            if not self.by_origin[record.origin]:
+                del self.by_origin[record.origin]
+            self._bytes[record.kind] -= record.size
             if record.series:
                 del self._series[record.series][record]
                 if not self._series[record.series]:
@@ -87,6 +96,14 @@ class Inventory:
     def of_series(self, series: int) -> list[Record]:
         """Return every version held that a `newest` rule or a mirror has put into this series."""
         return list(self._series.get(series, ()))
+
+    def count(self) -> int:
+        """Return the number of versions held."""
+        return sum(map(len, self.by_origin.values()))
+
+    def bytes_by_kind(self) -> Counter[str]:
+        """Return the total size of the versions held."""
+        return +self._bytes
 
     def versions(self) -> list[Record]:
         """Return every version held, in insertion order of their roots."""

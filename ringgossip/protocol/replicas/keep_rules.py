@@ -117,7 +117,7 @@ class KeepRules:
         """Store the first-seen times of the copies that `keep:` covers, and drop those that are outdated."""
         kinds = {rule.kind for rule in self._rules.settings.keep}
         out: Out = []
-        for record in self._versions.all_visible():
+        for record in self._versions.all_visible() if kinds else ():
             if record.kind in kinds and record.origin != self._name:
                 seen = self._first_seen.get(record.key, {}).get(record.sequence, 0)
                 if seen != self._persisted.get(record.key, 0):

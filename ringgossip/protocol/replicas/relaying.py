@@ -13,6 +13,7 @@ messages for an earlier boot by the signature. A relay rate-limits each sender.
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import hash_bytes
@@ -67,7 +68,7 @@ class Relaying:
         self._signer = context.signer
         self._me = context.signer.certificate.peer_id
         self._rng = context.rng
-        self._held = context.inventory.versions
+        self._inventory = context.inventory
         self._links = context.dialing.peers
         self._linked = context.dialing.linked
         self._member = context.membership.member
@@ -159,9 +160,10 @@ class Relaying:
 
     def _send_digests(self) -> Out:
         out: Out = []
-        for name, entries in self._entries_by_origin().items():
+        for name in self._inventory.by_origin:
             origin = self._named(name)
             if origin is not None and self._is_unlinked(origin):
+                entries = self._entries_of(name)
                 digest = HoldingsDigest(len(entries), _xor(entries).to_bytes(16))
                 out += self._send_signed(origin, [digest], self._any_relay(origin))
         return out
@@ -186,20 +188,17 @@ class Relaying:
             out += self._ask(holder, self._book(holder), now)
         return out
 
-    def _entries_by_origin(self) -> dict[str, list[bytes]]:
-        found: dict[str, list[bytes]] = {}
-        for record in self._held():
-            entries = found.setdefault(record.origin, [])
-            if len(entries) < MAX_REPORTED:
-                entries.append(entry_of(record))
-        return {origin: list(dict.fromkeys(entries)) for origin, entries in found.items()}
+    def _entries_of(self, origin: str) -> list[bytes]:
+        return list(
+            dict.fromkeys(map(entry_of, islice(self._inventory.by_origin.get(origin, ()), MAX_REPORTED)))
+        )
 
     def _send_list(self, origin: PeerId, now: float) -> Out:
         if now < self._listed_at.get(origin, -NEVER) + 0.8 * LIST_PAUSE:
             return []
         self._listed_at[origin] = now
         member = self._member(origin)
-        entries = [] if member is None else self._entries_by_origin().get(member.name, [])
+        entries = [] if member is None else self._entries_of(member.name)
         parts = [
             HoldingsList(start == 0, start + PART >= len(entries), b"".join(entries[start : start + PART]))
             for start in range(0, max(1, len(entries)), PART)

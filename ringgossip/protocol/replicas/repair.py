@@ -1,8 +1,12 @@
 """Make more copies of what this peer holds: repair, and tracking of a strategy's initial pushes."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from heapq import nsmallest
+from itertools import islice
+from typing import NamedTuple
 
+from ringgossip._base.passes import Survey, rest_after
 from ringgossip._base.text import names_text
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
@@ -37,7 +41,12 @@ from ringgossip.strategies import Plan
 #
 # The chosen holder outside the author's zone usually downloads a version unasked. If it has not after a whole
 # cycle, perhaps because of its `keep:`, it gets an offer; in later cycles, any lasting node outside does.
+#
+# With very many artifacts, a cycle counts the copies of all only after the members have changed. Otherwise it
+# covers some of those that lack a possible copy, those that a holder has dropped, and a slice of the rest.
 
+MAX_WORST = 10
+_SLICE = 250
 _MAX_OFFERS_PER_CYCLE = 200
 _ONLY_HERE = 600.0  # seconds without another copy until our own artifact degrades the health verdict
 # Cycles until a version is offered beyond its chosen holders. An estimate: longer than a restart, shorter
@@ -56,6 +65,7 @@ class _Item:
     quality: float | None
     tried: dict[PeerId, None] = field(default_factory=dict)
     offered_at: float = -NEVER
+    is_awaited: bool = False  # as of its last count
     awaited_at: float = -NEVER  # when a scan last found that all missing copies are on awaited holders
     copied_at: float = -NEVER  # when another node last had, or confirmed, any version of the artifact
 
@@ -63,6 +73,14 @@ class _Item:
     def overdue_since(self) -> float:
         """Since when repair should have been making copies."""
         return max(self.since, self.awaited_at)
+
+
+class Shortage(NamedTuple):
+    """A summary of the under-replicated versions."""
+
+    artifacts: int
+    oldest: float  # seconds
+    worst: list[Short]  # the most endangered first
 
 
 class Repair:
@@ -78,6 +96,16 @@ class Repair:
         self._serving = context.serving
         self._rng = context.rng
         self._items: dict[ArtifactKey, _Item] = {}
+        # The same, by kind and number of copies, the least recently counted first. In a small cluster every
+        # artifact is an item, and only those with the fewest copies matter.
+        self._by_copies: dict[tuple[str, int], dict[ArtifactKey, _Item]] = {}
+        self._held_count = context.inventory.count
+        self._rescans = -1  # `Rules.rescans` at the last cycle over everything
+        self._covered: list[Record] | None = None  # by this cycle, unless that covers everything
+        self._uncovered: list[Record] = []  # for the slices of later cycles
+        self._dropped: dict[ArtifactKey, None] = {}
+        self._worst = Survey[tuple[list[_Item], float]]()
+        self._overdue = Survey[float]()
         self._alarmed: dict[str, int] = {}  # kind -> the number of copies that clears the alarm
         self._scan: Iterator[Record] | None = None
         # Versions with no copy outside their author's zone -> 0 in the first cycle, then 1 + offers made.
@@ -113,7 +141,12 @@ class Repair:
 
     def gone(self, key: ArtifactKey) -> None:
         """Stop tracking an artifact that we no longer hold, or that is no longer listed."""
-        self._items.pop(key, None)
+        if (item := self._items.pop(key, None)) is not None:
+            del self._by_copies[key.kind, item.copies][key]
+
+    def copy_dropped(self, key: ArtifactKey) -> None:
+        """Have the next cycle count an artifact, because a holder has given up one of its versions."""
+        self._dropped[key] = None
 
     def _recount(self, record: Record, now: float) -> _Item | None:
         """Count the copies of one version; return its item if it has too few."""
@@ -122,26 +155,29 @@ class Repair:
             self._ours[record.kind] = record
         item = self._items.get(key)
         if not placement.is_responsible_for(record) or self._has_author_moved_on(record):
-            self._items.pop(key, None)
+            self.gone(key)
             return None
         copies = placement.copies(record)
         due = self._due_at_backups(record, now)
         if due is not record and copies >= self._rules.plan(record.kind).copies:
             copies = placement.copies(due)  # A backup copy that keeps its pace is not missing.
+        if copies >= placement.wanted(record):
+            self.gone(key)
+            return None
         if item is not None:
             if item.copies:
                 item.copied_at = now
+            del self._by_copies[key.kind, item.copies][key]
             item.copies = copies
-        if copies >= placement.wanted(record):
-            self._items.pop(key, None)
-            return None
         if item is None:
             item = self._items[key] = _Item(record, now, copies, quality_of(record), copied_at=now)
         elif item.record != record:
             # A new version of an under-replicated artifact inherits how long that has lasted.
             item.record, item.quality = record, quality_of(record)
             item.tried, item.offered_at = {}, -NEVER
-        if not self._to_make(item):
+        self._by_copies.setdefault((key.kind, copies), {})[key] = item
+        item.is_awaited = not self._to_make(item)
+        if item.is_awaited:
             item.awaited_at = now
         return item
 
@@ -165,7 +201,8 @@ class Repair:
         if now < self._scan_at:
             return []
         if self._scan is None:
-            self._scan = iter(self._versions.all_visible())
+            self._covered = self._take_part()
+            self._scan = iter(self._versions.all_visible() if self._covered is None else self._covered)
         for _ in range(self._settings.scan_batch):
             record = next(self._scan, None)
             if record is None:
@@ -179,6 +216,23 @@ class Repair:
         self._scan_at = now + self._settings.scan_pause
         return []
 
+    def _take_part(self) -> list[Record] | None:
+        """Return the versions that the next cycle covers; None for all."""
+        dropped, self._dropped = self._dropped, {}
+        if not rest_after(self._held_count()) or self._rescans != self._rules.rescans:
+            self._rescans = self._rules.rescans
+            return None
+        self._uncovered = self._uncovered or self._versions.all_visible()
+        records = [*self._uncovered[-_SLICE:], *self._confined_before]
+        del self._uncovered[-_SLICE:]
+        for kind in KINDS:
+            for group in self._groups_below(kind, self._expected(kind)):
+                # The last ones have just had a new version.
+                items = (*islice(group.values(), _SLICE), *islice(reversed(group.values()), _SLICE // 4))
+                records += (item.record for item in items)
+        keys = dropped | dict.fromkeys(record.key for record in records)
+        return list(filter(None, map(self._versions.visible, keys)))
+
     def _interval(self) -> float:
         """Return the shortest cycle of our plans, or 60 s if no plan has one."""
         least = min(self._rules.plan(kind).interval for kind in KINDS)
@@ -187,7 +241,8 @@ class Repair:
     def _offer_again(self, now: float) -> Out:
         out: Out = []
         offered = 0
-        for item in self._in_order(now):
+        keys = self._items if self._covered is None else (record.key for record in self._covered)
+        for item in _in_order(filter(None, map(self._items.get, keys)), now):
             plan = self._rules.plan(item.record.kind)
             if offered >= _MAX_OFFERS_PER_CYCLE or plan.interval == NEVER:
                 continue
@@ -226,14 +281,6 @@ class Repair:
         is_pulled = any(self._serving.is_pulled(version.root) for version in held)
         return now >= item.overdue_since + timeout and not is_pulled
 
-    def _in_order(self, now: float) -> list[_Item]:
-        """Return the under-replicated versions, the most endangered first."""
-
-        def danger(item: _Item) -> tuple[int, float, float]:
-            return endangerment(item.copies, item.quality, now - item.since)
-
-        return sorted(self._items.values(), key=danger)
-
     # --- the alarm -------------------------------------------------------------------------------------
 
     def _alarm(self, now: float) -> Out:
@@ -241,13 +288,14 @@ class Repair:
         timeout = self._settings.alarm_after * self._interval()
         for kind in KINDS:
             most = self._expected(kind)
-            ages = [now - item.overdue_since for item in self._short(kind, most)]
-            if ages and max(ages) >= timeout and kind not in self._alarmed:
-                out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))
-                self._alarmed[kind] = most
-            elif kind in self._alarmed:
+            if kind in self._alarmed:
                 self._alarmed[kind] = most
                 out += self._clear_alarm(kind)
+                continue
+            ages = [now - item.overdue_since for item in self._short(kind, most)]
+            if ages and max(ages) >= timeout:
+                out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))
+                self._alarmed[kind] = most
         return out
 
     def problems(self, now: float) -> list[Problem]:
@@ -258,7 +306,11 @@ class Repair:
             what = f"{artifact} and {len(alone) - 1} more have" if alone[1:] else f"{artifact} has"
             text = f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one"
             found.append(problem("no_other_copy", text, f"`ringgossip explain {artifact} NODE` says why"))
-        samples = {item.record.kind: item.record for item in self._items.values()}
+        samples = {
+            kind: next(reversed(group.values())).record
+            for (kind, _), group in self._by_copies.items()
+            if group
+        }
         wanted = self._placement.wanted
         if kinds := [kind for kind, one in samples.items() if wanted(one) > self._placement.max_copies(kind)]:
             text = f"the cluster is too small for the target number of copies of {names_text(sorted(kinds))}"
@@ -284,8 +336,14 @@ class Repair:
 
     def count_short(self) -> int:
         """Return how many artifacts `missing_copies` covers, plus those whose holder is only awaited."""
-        expected = {kind: self._expected(kind) for kind in KINDS}
-        return sum(item.copies < expected[item.record.kind] for item in self._items.values())
+        return sum(len(group) for kind in KINDS for group in self._groups_below(kind, self._expected(kind)))
+
+    def longest_shortage(self, now: float) -> float:
+        """Return the highest age of `missing_copies`; 0 if there is none."""
+        since = self._overdue.get(
+            lambda: now - max(self.missing_copies(now), default=-NEVER), count=self.count_short(), now=now
+        )
+        return max(0.0, now - since)
 
     def _expected(self, kind: str) -> int:
         """Return the most copies to expect: what the cluster can hold; at least one, unless we are alone."""
@@ -293,13 +351,16 @@ class Repair:
             max(int(self._placement.knows_others()), self._placement.max_copies(kind)) if self._items else 0
         )
 
-    def _short(self, kind: str, most: int) -> list[_Item]:
-        """Return the under-replicated items of a kind that have fewer than `most` copies."""
-        short = (item for item in self._items.values() if item.record.kind == kind and item.copies < most)
-        return [item for item in short if self._to_make(item)]
+    def _groups_below(self, kind: str, most: int) -> list[dict[ArtifactKey, _Item]]:
+        return [group for (of, copies), group in self._by_copies.items() if of == kind and copies < most]
+
+    def _short(self, kind: str, most: int) -> Iterator[_Item]:
+        """Yield the items of a kind that have fewer than `most` copies, and await no holder."""
+        for group in self._groups_below(kind, most):
+            yield from (item for item in group.values() if not item.is_awaited and self._to_make(item))
 
     def _clear_alarm(self, kind: str) -> Out:
-        if kind not in self._alarmed or self._short(kind, self._alarmed[kind]):
+        if kind not in self._alarmed or any(self._short(kind, self._alarmed[kind])):
             return []
         del self._alarmed[kind]
         return [Tell(CopiesComplete(kind))]
@@ -312,9 +373,9 @@ class Repair:
         name = self._rules.myself().name
         found = [
             (item.record, now - item.copied_at)
-            for item in self._items.values()
-            if not item.copies
-            and now >= item.copied_at + _ONLY_HERE
+            for kind in KINDS
+            for item in self._by_copies.get((kind, 0), {}).values()
+            if now >= item.copied_at + _ONLY_HERE
             and item.record.origin == name
             and self._rules.plan(item.record.kind).interval != NEVER
         ]
@@ -326,6 +387,24 @@ class Repair:
 
     def below(self, now: float) -> list[Short]:
         """Return the under-replicated versions, the most endangered first."""
+        return self._describe(_in_order(self._items.values(), now), now)
+
+    def shortage(self, now: float) -> Shortage:
+        """Return a summary of `below`. With very many items, only their number is always current."""
+
+        def survey() -> tuple[list[_Item], float]:
+            items = self._items.values()
+            return _in_order(items, now, MAX_WORST), min((item.since for item in items), default=now)
+
+        worst, since = self._worst.get(survey, count=len(self._items), now=now)
+        bare = (item for kind in KINDS for item in self._by_copies.get((kind, 0), {}).values())
+        candidates = dict.fromkeys([*worst, *islice(bare, MAX_WORST)])
+        current = (item for item in candidates if self._items.get(item.record.key) is item)
+        return Shortage(
+            len(self._items), now - since, self._describe(_in_order(current, now, MAX_WORST), now)
+        )
+
+    def _describe(self, items: Iterable[_Item], now: float) -> list[Short]:
         return [
             Short(
                 item.record.key.text,
@@ -335,7 +414,7 @@ class Repair:
                 item.quality,
                 now - item.since,
             )
-            for item in self._in_order(now)
+            for item in items
         ]
 
     def short_since(self, key: ArtifactKey, now: float) -> float:
@@ -345,6 +424,15 @@ class Repair:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._scan_at
+
+
+def _in_order(items: Iterable[_Item], now: float, limit: int | None = None) -> list[_Item]:
+    """Return under-replicated versions, the most endangered first."""
+
+    def danger(item: _Item) -> tuple[int, float, float]:
+        return endangerment(item.copies, item.quality, now - item.since)
+
+    return sorted(items, key=danger) if limit is None else nsmallest(limit, items, key=danger)
 
 
 # --- pushes -----------------------------------------------------------------------------------

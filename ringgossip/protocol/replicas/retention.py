@@ -190,8 +190,11 @@ class Retention:
 
     def _beyond(self) -> list[tuple[Record, str]]:
         """Return the copies that are beyond a rule and that no peer is pulling, each with the reason."""
-        held = [*self._versions.all_visible(), *self._versions.kept()]
-        held = [record for record in held if not self._serving.is_pulled(record.root)]
+        kinds = {rule.kind for rule in self._rules.settings.keep}
+        held = [*self._versions.all_visible(), *self._versions.kept()] if kinds else []
+        held = [
+            record for record in held if record.kind in kinds and not self._serving.is_pulled(record.root)
+        ]
         found: dict[Record, str] = {}
         for rule in self._rules.settings.keep:
             found = dict(self._keep.beyond(rule, held)) | found

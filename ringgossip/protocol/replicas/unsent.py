@@ -42,6 +42,10 @@ class UnsentVersions:
     def __contains__(self, key: ArtifactKey) -> bool:
         return key in self._versions
 
+    def count(self) -> int:
+        """Return how many of our artifacts have a version that no other node has confirmed."""
+        return len(self._versions)
+
     def published(self, record: Record, now: float) -> None:
         """Track a version of ours that became visible."""
         versions = self._versions.setdefault(record.key, [])
@@ -72,7 +76,11 @@ class UnsentVersions:
 
     def is_sent(self, key: ArtifactKey, sequence: int) -> bool:
         """Return whether this version of our games or a later one was confirmed, or none needs a copy."""
-        return key not in self.artifacts() or self._last_sent.get(key, 0) >= sequence
+        return (
+            key not in self._versions
+            or not self._needs_copies(key)
+            or self._last_sent.get(key, 0) >= sequence
+        )
 
     def _is_sent(self, record: Record) -> bool:
         if self._context.versions.is_predecessor(record):
@@ -81,13 +89,11 @@ class UnsentVersions:
 
     def artifacts(self) -> dict[ArtifactKey, float]:
         """Return the time of the oldest unsent change of each listed artifact that should have copies."""
-        rules, kinds = self._rules, self._context.catalog.kinds
-        copied = [kind for kind in kinds if rules.settings.copies_of(kind) or rules.plan(kind).copies]
-        return {
-            key: versions[0].since
-            for key, versions in self._versions.items()
-            if key.kind in copied and not self._context.catalog.is_unlisted(key)
-        }
+        return {key: versions[0].since for key, versions in self._versions.items() if self._needs_copies(key)}
+
+    def _needs_copies(self, key: ArtifactKey) -> bool:
+        is_copied = self._rules.settings.copies_of(key.kind) or self._rules.plan(key.kind).copies
+        return bool(is_copied) and not self._context.catalog.is_unlisted(key)
 
     def has_receiver(self, kind: str) -> bool:
         """Return whether a living member or the bucket takes this kind."""

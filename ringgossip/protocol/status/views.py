@@ -63,15 +63,11 @@ class Views:
         records = self._catalog.with_archived(kind) if unlisted else self._catalog.listed(kind)
         return [self.artifact_view(record) for record in records]
 
-    def listed_here(self) -> tuple[int, int]:
-        """Return the number of listed artifacts, and how many have their current version readable here."""
-        listed = here = 0
-        for record in self._catalog.listed():
-            listed += 1
-            shown = self._shared_storage.shown(record.key)
-            current = self._placement.current(record) or record
-            here += self._inventory.holds(current) or (shown is not None and shown.record == current)
-        return listed, here
+    def is_readable_here(self, record: Record) -> bool:
+        """Return whether an artifact's current version can be read here, given its newest record."""
+        shown = self._shared_storage.shown(record.key)
+        current = self._placement.current(record) or record
+        return self._inventory.holds(current) or (shown is not None and shown.record == current)
 
     def artifact_view(self, record: Record) -> ArtifactView:
         """Return one artifact with its holders."""

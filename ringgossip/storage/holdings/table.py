@@ -10,6 +10,7 @@ from threading import RLock
 from typing import Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
 from ringgossip.kinds import KINDS
@@ -40,6 +41,7 @@ class PlaceTable:
         self._lock = RLock()
         self._contents: dict[bytes, list[Place]] = {}
         self._versions: dict[ArtifactKey, dict[Record, Place]] = {}
+        self._large: dict[bytes, None] = {}  # the roots for `large_places`; may include dropped ones
         self._awaited: list[Place] = []  # bases of deltas that are being created
         # The latest records of each series: artifacts whose names differ only in digits, such as checkpoints.
         self._series: dict[ArtifactKey, list[Record]] = {}
@@ -104,9 +106,18 @@ class PlaceTable:
         with self._lock:
             return [place for places in self._contents.values() for place in places]
 
+    def large_places(self) -> list[Place]:
+        """Return at least the overlays and the places that are not small, without a pass over many others."""
+        with self._lock:
+            self._large = {root: None for root in self._large if root in self._contents}
+            roots = self._large if rest_after(len(self._contents)) else self._contents
+            return [place for root in roots for place in self._contents[root]]
+
     def link(self, record: Record, place: Place) -> None:
         """Record that this version is stored at `place`."""
         with self._lock:
+            if place.size >= SMALL_BYTES or place.source is not None:
+                self._large[place.root] = None
             known = self._contents.setdefault(place.root, [])
             if place not in known:
                 # A user's file is hashed at every read, so it is tried last.

@@ -10,6 +10,7 @@ from threading import Lock
 from typing import Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.passes import SMALL_BYTES, Rounds
 from ringgossip.content.record import Record
 from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.holdings import Holdings
@@ -20,6 +21,7 @@ from ringgossip.storage.index import tables
 # deleted one.
 GRACE_SECONDS: Final = 30.0
 _MAX_FILES: Final = 1000
+_SMALL_PER_SWEEP: Final = 100
 
 
 class Sources:
@@ -29,7 +31,7 @@ class Sources:
         self._holdings = holdings
         self._lock = Lock()
         self._paths: dict[Record, str] = {}
-        self._unchecked: list[Record] = []  # remaining in this round
+        self._rounds = Rounds(self._watched, lambda record: record.size < SMALL_BYTES, _SMALL_PER_SWEEP)
         self._missing: dict[Record, float] = {}  # when each source was first found missing
         published = holdings.index.ask(tables.publications)
         for place in holdings.table.all_places():
@@ -77,19 +79,21 @@ class Sources:
                 self._holdings.copies.forget_previous(record.key)
         return deleted
 
+    def _watched(self) -> list[Record]:
+        with self._lock:
+            return list(self._paths)
+
     def _next_to_check(self, files: int) -> list[Record]:
         """Take the versions whose turn it is: of those found missing, and of this round."""
-        with self._lock:
-            self._unchecked = self._unchecked or list(self._paths)
         due = list(self._missing)[:files]
         for record in due:
             # Move the record to the end, so that all missing sources are checked in turn.
             self._missing[record] = self._missing.pop(record)
         checking = dict.fromkeys(due)
-        while self._unchecked and files > 0:
-            record = self._unchecked.pop()
-            checking[record] = None
-            files -= len(self._files(record))
+        turn = self._rounds.turn()
+        while files > 0 and (watched := next(turn, None)) is not None:
+            checking[watched] = None
+            files -= len(self._files(watched))
         return list(checking)
 
     def _mark(self, record: Record, is_deleted: bool) -> None:

@@ -54,7 +54,7 @@ class Overlays:
         """Return the versions that are overlays, or large enough to become one."""
         found = {
             record: place
-            for place in self.holdings.table.all_places()
+            for place in self.holdings.table.large_places()
             if place.kind in (PlaceKind.SNAPSHOT, PlaceKind.CHANGES)
             if place.source is not None or (place.is_database and place.size >= threshold(SHED_FROM))
             for record in list(place.records)

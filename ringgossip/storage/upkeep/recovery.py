@@ -11,6 +11,7 @@ from threading import Lock
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip._base.passes import SMALL_BYTES, Rounds
 from ringgossip._base.paths import exists, is_dir
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.folders import Listing
@@ -372,12 +373,18 @@ class Scrubbed:
     round_done: bool
 
 
+_SMALL_PER_SWEEP = 32
+_FILES_PER_SCRUB = 32  # Opening a small file costs more than hashing it.
+
+
 class Scrubber:
     """Cycles through the store's own files as of the start of each round. Not reentrant."""
 
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
-        self._unswept: list[Place] = []
+        self._rounds = Rounds(
+            holdings.table.all_places, lambda place: place.size < SMALL_BYTES, _SMALL_PER_SWEEP
+        )
         # Number of files that the last sweep inspected beyond its budget; the next sweep inspects that many
         # fewer.
         self._overdrawn = 0
@@ -388,11 +395,10 @@ class Scrubber:
 
     def sweep(self, files: int) -> tuple[str, ...]:
         """Inspect the next places, about `files` files in total; return the damage found."""
-        self._unswept = self._unswept or self._holdings.table.all_places()
+        places = self._rounds.turn()
         damaged: list[str] = []
         files -= self._overdrawn
-        while self._unswept and files > 0:
-            place = self._unswept.pop()
+        while files > 0 and (place := next(places, None)) is not None:
             files -= 1 if place.listing is None else len(place.listing.entries)
             with _noting(damaged, place):
                 if not place.forgotten:
@@ -418,7 +424,7 @@ class Scrubber:
                 self._ahead = [
                     place for place in self._holdings.table.all_places() if place.kind is not PlaceKind.USER
                 ]
-            while self._ahead:
+            for _ in range(min(len(self._ahead), _FILES_PER_SCRUB)):
                 with _noting(damaged, self._ahead[-1]):
                     for amount in self._resume_file(self._ahead[-1]):
                         length += amount
@@ -426,7 +432,7 @@ class Scrubber:
                             return Scrubbed(length, tuple(damaged), False)
                 self._ahead.pop()
                 self._chunk = 0
-            return Scrubbed(length, tuple(damaged), True)
+            return Scrubbed(length, tuple(damaged), not self._ahead)
 
     def _resume_file(self, place: Place) -> Iterator[int]:
         """Verify a file's chunks from the saved position on, and yield their lengths."""

@@ -1,0 +1,74 @@
+"""Keep periodic work over all artifacts cheap, however many there are.
+
+Up to `FEW` artifacts, a periodic check simply visits all. Beyond that it does one of three things:
+
+- it rests in proportion to their number (`rest_after`);
+- it gives the same answer for that long (`Survey`), if the answer only informs people;
+- it visits a few at a time, the large ones more often (`Rounds`).
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, Generic, TypeVar
+
+FEW = 1000
+_REST: Final = 0.005  # seconds for each artifact. A visit of 5 microseconds thus takes 0.1 % of a core.
+SMALL_BYTES: Final = 1 << 20
+
+T = TypeVar("T")
+
+
+def rest_after(count: int) -> float:
+    """Return for how many seconds a pass over this many artifacts should not be repeated."""
+    return _REST * count if count > FEW else 0.0
+
+
+class Survey(Generic[T]):
+    """The result of a pass over many artifacts, which is reused during the rest after it."""
+
+    def __init__(self) -> None:
+        self._last: tuple[object, T] | None = None
+        self._made_at = -math.inf
+
+    def get(self, make: Callable[[], T], *, count: int, now: float, situation: object = None) -> T:
+        """Return the last result, or `make` one over `count` artifacts. A new `situation` voids it."""
+        if self._last is None or self._last[0] != situation or now >= self._made_at + rest_after(count):
+            self._last, self._made_at = (situation, make()), now
+        return self._last[1]
+
+
+class Rounds(Generic[T]):
+    """Cycles through items. Each turn has all large ones, and only `small_per_turn` of the small ones.
+
+    A trainer has forty databases beside 200,000 small files. A check of a database must not wait for those.
+    """
+
+    def __init__(
+        self, items: Callable[[], Iterable[T]], is_small: Callable[[T], bool], small_per_turn: int
+    ) -> None:
+        self._items = items
+        self._is_small = is_small
+        self._small_per_turn = small_per_turn
+        self._all_large: list[T] = []
+        self._ahead: list[T] = []  # that remain in this round
+        self._small: list[T] = []
+        self._turns_until_listing = 0
+
+    def turn(self) -> Iterator[T]:
+        """Yield the next items, which may be gone. If the caller stops early, the next turn resumes."""
+        self._turns_until_listing -= 1
+        if not self._ahead:
+            if self._turns_until_listing <= 0:
+                self._list()
+            self._ahead = self._all_large + self._small[-self._small_per_turn :]
+            del self._small[-self._small_per_turn :]
+        while self._ahead:
+            yield self._ahead.pop()
+
+    def _list(self) -> None:
+        small: list[T] = []
+        self._all_large = []
+        for item in self._items():
+            (small if self._is_small(item) else self._all_large).append(item)
+        self._small = self._small or small
+        self._turns_until_listing = len(small) // FEW
