@@ -64,7 +64,7 @@ class Signature(NamedTuple):
     def with_wal(self, wal: "Signature") -> "Signature":
         """Return one signature for a database and its WAL, in which any write to the WAL alters the inode.
 
-        Size and times stay those of the database. The result is for comparisons in memory: do not store it.
+        Size and times stay those of the database. Another Python may compute another result.
         The WAL's ctime is left out, because SQLite changes it when root only reads.
         """
         return self._replace(inode=hash((self.inode, wal.without_ctime())))

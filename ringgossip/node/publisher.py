@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
 import trio
 
@@ -110,8 +111,8 @@ class Publisher:
                 await earlier.wait()
             jobs = one_by_one([partial(self._begin, each, held) for each in batch])
             ready = [place for place, job in enumerate(jobs) if not isinstance(job, Exception)]
-            read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self.discard)
-            found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
+            read = await readers.call(partial(self._read_all, [jobs[place] for place in ready]), self.discard)
+            found: dict[int, Any] = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
             prepared = {place: one for place, one in found.items() if isinstance(one, Prepared)}
             await self._wait_for_predecessors(batch, read)
             is_save = batch[0].earlier is not None
@@ -128,6 +129,18 @@ class Publisher:
             for place, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
                 found[place] = self._outcome(prepared[place], answer)
             return list(found.values())
+
+    def _read_all(self, jobs: list[Callable[[], Prepared]]) -> list[Prepared | Exception]:
+        """Prepare the files of a batch, and make their snapshots durable together. Blocks."""
+        store, read = self._engine.store, one_by_one(jobs)
+        prepared = [file for file in read if isinstance(file, Prepared)]
+        try:
+            store.sync_prepared(prepared)
+        except StoreError as error:
+            for file in prepared:
+                store.discard(file)
+            return [error] * len(read)
+        return read
 
     async def check(
         self, batch: Sequence[Publication], readers: Workers, ending: Container[str]
@@ -388,11 +401,23 @@ class Publisher:
         mirrors = (share for share in self._engine.config.share if share.mirror and share.kind == one.kind)
         if not what.offloaded and any(what.source == share.folder / one.name for share in mirrors):
             life = life._replace(series=mirror_series(one.kind, one.name))
-        draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive or stated.revives, life=life)
-        draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
-        draft = replace(draft, scanned=what.inside is not None and not what.revive, deletion=one.deletion)
-        draft = replace(draft, is_undated=what.is_undated, follows_ns=what.follows_ns)
-        draft = replace(draft, has_runs=one.kind == "models", forced=what.is_committed)
+        draft = Draft(
+            ticket,
+            one.kind,
+            one.name,
+            *content,
+            revive=what.revive or stated.revives,
+            life=life,
+            begun_again=one.begun_again,
+            restores=what.restores,
+            files=one.files,
+            scanned=what.inside is not None and not what.revive,
+            deletion=one.deletion,
+            is_undated=what.is_undated,
+            follows_ns=what.follows_ns,
+            has_runs=one.kind == "models",
+            forced=what.is_committed,
+        )
         return self._engine.core.publish(draft, now)
 
     async def _ask(

@@ -68,7 +68,7 @@ from ringgossip.storage.published.prepared import Prepared, Progress
 from ringgossip.storage.published.publishing import Publishing
 from ringgossip.storage.published.sources import Sources, is_given_up
 from ringgossip.storage.published.unsigned import Unsigned
-from ringgossip.storage.snapshots.helper import SnapshotHelper
+from ringgossip.storage.snapshots.helper import SnapshotHelper, is_large
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.snapshots.overlays import Overlays
 from ringgossip.storage.snapshots.samples import Sample
@@ -390,6 +390,24 @@ class Store:
     def published_sources(self, kind: str, folder: Path) -> dict[str, PublishedFile]:
         """Return the files below `folder` that are published under their relative path; not databases."""
         return self._index.ask(partial(tables.published_sources, kind=kind, folder=str(folder)))
+
+    def sync_prepared(self, batch: Iterable[Prepared]) -> None:
+        """Sync the snapshots that were prepared with `Reading.in_batch`. Raises `StoreError`."""
+        self._publishing.sync(batch)
+
+    def unchanged_games(
+        self, kind: str, folder: Path, found: Mapping[str, Signature]
+    ) -> dict[str, PublishedFile]:
+        """Return those of the `found` files of games that are as they were when they were last read."""
+        return self._index.ask(partial(tables.unchanged_games, kind=kind, folder=str(folder), found=found))
+
+    def has_small_snapshot(self, record: Record) -> bool:
+        """Return whether a version has a whole snapshot, and its source needs no attention after a start.
+
+        The helper has to resume following a large database, and an overlay has to open its source.
+        """
+        place = self._holdings.table.version(record)
+        return place is not None and place.kind is PlaceKind.SNAPSHOT and not is_large(place.size)
 
     def serves(self, record: Record, path: Path, signature: Signature) -> bool:
         """Return whether this version is served from our clone, or from `path` with this signature."""

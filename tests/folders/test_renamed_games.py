@@ -66,7 +66,7 @@ def test_renamed_file_is_told_from_others_with_its_mtime():
 def rotated_twice() -> InodeRenames:
     renames = InodeRenames()
     for files in ({"g.db": 1}, {"first.db": 1, "g.db": 2}, {"first.db": 1, "second.db": 2}):
-        renames.scanned(files, files)
+        renames.scanned({"g.db"} - files.keys(), files)
     return renames
 
 
@@ -75,12 +75,12 @@ def test_each_file_that_a_name_has_had_is_a_candidate():
     while renames.pending:
         candidates.append(renames.pending["g.db"])
         renames.rule_out("g.db")
-        renames.scanned(["first.db", "second.db"], {})
+        renames.scanned([], {})
     assert candidates == ["second.db", "first.db"]
 
 
 def test_earlier_file_is_followed_once_the_last_one_is_deleted():
     renames = rotated_twice()
     for _ in range(4):
-        renames.scanned(["first.db"], {})
+        renames.scanned(["second.db"], {})
     assert renames.pending == {"g.db": "first.db"}

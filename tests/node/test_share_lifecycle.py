@@ -245,9 +245,9 @@ async def test_restart_does_not_undo_a_rollback(
             assert await content(bob, "best.pth", newer_than=2) == b"good"
         judged, finished = [], Settling.finished
 
-        def note(settling: Settling, found: Any, now: float, *, is_extra: bool) -> list[str]:
+        def note(settling: Settling, found: Any, now: float, **how: Any) -> list[str]:
             judged.extend(name for name, seen in settling.seen.items() if seen.done)
-            return finished(settling, found, now, is_extra=is_extra)
+            return finished(settling, found, now, **how)
 
         monkeypatch.setattr(Settling, "finished", note)
         async with start("alice", bob, share, retention=retention) as alice:

@@ -30,10 +30,11 @@ from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import OwnNames, Postponed
-from ringgossip.node.sharing import attempts, scanner
+from ringgossip.node.sharing import attempts
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.skipped import MAX_LISTED, Skipped
+from ringgossip.node.sharing.tree import Tree
 from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.simulation.signer import Authority
@@ -328,7 +329,7 @@ async def test_publication_is_retried_after_a_disk_error(configs, tmp_path, monk
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("hung", ["scan_folder", "prepare"])
+@pytest.mark.parametrize("hung", ["_check_top", "prepare"])
 async def test_hung_file_server_blocks_no_other_folder(configs, tmp_path, monkeypatch, hung) -> None:
     away, shared = tmp_path / "away", tmp_path / "shared"
     for folder in (away, shared):
@@ -336,11 +337,11 @@ async def test_hung_file_server_blocks_no_other_folder(configs, tmp_path, monkey
     for number in range(8):
         (away / f"{number}.pth").write_bytes(os.urandom(1000))
     answers = threading.Event()
-    owner = scanner if hung == "scan_folder" else Store
+    owner = Tree if hung == "_check_top" else Store
     real, waiting = getattr(owner, hung), []
 
     def hangs(*given):
-        if any(str(away) in str(each) for each in given):
+        if any(str(away) in str(getattr(each, "_folder", each)) for each in given):
             waiting.append(given)
             answers.wait(TIMEOUT)
         return real(*given)

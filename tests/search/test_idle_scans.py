@@ -7,8 +7,9 @@ from unittest import mock
 import pytest
 import trio
 
-from ringgossip.node.sharing import game_events
-from ringgossip.node.sharing.watcher import IDLE_POLL_INTERVAL, SharedFolder
+from ringgossip.node.sharing import listing
+from ringgossip.node.sharing.tree import IDLE_POLL_INTERVAL
+from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.storage.files import inotify
 from tests.search.machine import Machine
 from tests.search.scenarios import Start, on
@@ -25,7 +26,7 @@ def folder_of(machine: Machine) -> SharedFolder:
 
 async def scans_in(machine: Machine, seconds: float) -> int:
     scanner = folder_of(machine).scanner
-    with mock.patch.object(scanner, "scan", wraps=scanner.scan) as scan:
+    with mock.patch.object(scanner, "examine", wraps=scanner.examine) as scan:
         await trio.sleep(seconds)
     return scan.call_count
 
@@ -61,9 +62,12 @@ async def test_write_without_an_event_is_found_by_the_slow_poll(start: Start, a:
 async def test_folder_without_events_is_polled_twice_a_second(start: Start, a: Machine) -> None:
     await trio.sleep(1)
     for without_events in (
-        mock.patch.object(game_events, "is_local", return_value=False),
+        mock.patch.object(listing, "is_local", return_value=False),
         mock.patch.object(inotify, "add_watch", side_effect=OSError(errno.ENOSPC, "no more watches")),
     ):
+        await a.stop(cleanly=True)
         with without_events:
+            await start(a)
+            await trio.sleep(1)
             await folder_of(a).next_scan()
             assert await scans_in(a, 10) >= 12

@@ -10,6 +10,7 @@ import trio
 
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.sharing import scanner, watcher
+from ringgossip.node.sharing.tree import Tree
 from ringgossip.storage.files import inotify
 from ringgossip.storage.files.openers import has_writer
 from tests.search.machine import Machine
@@ -133,7 +134,7 @@ async def test_scan_whose_result_is_handled_late_causes_no_pause(start: Start, a
 async def test_storm_of_other_events_starts_no_scan(start: Start, a) -> None:
     with patch.object(watcher, "POLL_INTERVAL", 3600):
         await until_quiet()
-        with patch.object(scanner, "scan_folder", wraps=scanner.scan_folder) as scan:
+        with patch.object(Tree, "update", autospec=True, side_effect=Tree.update) as scan:
             for name in 4500 * (
                 "train.log",
                 "games.db",

@@ -80,12 +80,21 @@ class Absences:
             if not is_mirrored(record):
                 self.unseen.add(record.name)  # Until 0.4.0, `offload` left no mark in the record.
 
-    def absent(self, settling: Settling, found: Mapping[str, Signature]) -> list[str]:
-        """Return the names that a scan lacks: deleted, or only unreadable. Call this before `Settling`."""
+    def absent(
+        self, settling: Settling, found: Mapping[str, Signature], gone: Collection[str] | None = None
+    ) -> list[str]:
+        """Return the names that a scan lacks: deleted, or only unreadable. Call this before `Settling`.
+
+        With `gone`, the scan is partial.
+        """
         if not self._is_on:
             return []
-        for name, seen in settling.seen.items():
-            if seen.done is not None and name not in settling.refused:
+        for name in settling.seen if gone is None else (*found, *gone):
+            if (
+                name in settling.seen
+                and settling.seen[name].done is not None
+                and name not in settling.refused
+            ):
                 self.known[name] = None
         for name in self.deleted.keys() & found.keys():
             del self.deleted[name]
@@ -94,7 +103,8 @@ class Absences:
         self._not_found_yet = {name for name in self._not_found_yet if name not in found}
         self._from_elsewhere = [record for record in self._from_elsewhere if record.name not in found]
         self._of_lost_trainers = [record for record in self._of_lost_trainers if record.name not in found]
-        return [name for name in self.known if name not in found]
+        names = self.known if gone is None else dict.fromkeys([*gone, *sorted(self._not_found_yet)])
+        return [name for name in names if name in self.known and name not in found]
 
     def note_deletions(self, names: Collection[str], save: Save, now: float) -> None:
         """Take the `absent` names that do not exist, and the save during which they went."""
@@ -119,7 +129,7 @@ class Absences:
         for record in filter(self._query.is_cut_off, self._query.records(self._share.kind)):
             seen = settling.seen.get(record.name)
             if seen is not None and record.origin == self._core.name and is_mirrored(record):
-                seen.done = None
+                settling.try_again(record.name)
 
     def left_behind(self, records: Iterable[Record]) -> None:
         """Take those `unaccounted` records that this entry selects, and that no shared folder has."""

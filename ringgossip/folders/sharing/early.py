@@ -98,8 +98,15 @@ class EarlyFinish:
         self._trials: dict[str, _Trial] = {}
         self._distrusted: dict[str, None] = {}  # templates whose last trial failed, the oldest first
 
+    def on_trial(self) -> list[str]:
+        """Return the files whose trials are under way."""
+        return list(self._trials)
+
     def finished(self, found: Mapping[str, Signature], changes: Mapping[str, Change], now: float) -> set[str]:
-        """Process one scan, and return the changed files that need not settle."""
+        """Process one scan, and return the changed files that need not settle.
+
+        `found` has at least the files that are `on_trial`, and those in the folder of each whole change.
+        """
         if not self._trials and not any(change.is_whole for change in changes.values()):
             return set()
         changes = {name: change for name, change in changes.items() if not _is_bystander(name)}

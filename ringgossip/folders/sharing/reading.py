@@ -17,6 +17,7 @@ class Reading(NamedTuple):
     stray_wal: str = ""  # where the WAL can be read that a renamed database has left behind
     as_far_as_written: bool = False  # Copy a log of a kind whose files do not grow, instead of refusing it.
     link_to: str = ""  # It is a symlink to this folder of its mirror, and travels as a link.
+    in_batch: bool = False  # The caller syncs the snapshots of several growing files together.
 
 
 AS_IT_IS: Final = Reading()

@@ -30,6 +30,7 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 
 _MAX_WARNINGS: Final = 5
+_MAX_AHEAD: Final = 512
 
 
 class ShareRecords:
@@ -107,7 +108,7 @@ class ShareRecords:
             if seen.is_stump and name in settling.refused:
                 if self._retried.get(name) != record:  # After a power cut, zeros may have that time too.
                     self._retried[name] = record
-                    seen.done = None
+                    settling.try_again(name)
             elif record.size == seen.signature.size and name not in settling.refused:
                 seen.done = seen.signature
         self._retried = {name: record for name, record in self._retried.items() if name in settling.refused}
@@ -198,6 +199,21 @@ class ShareRecords:
         if is_done:
             self.published(name, record, source.root != record.root)
         return is_done
+
+    def found_unchanged(
+        self,
+        settling: Settling,
+        name: str,
+        source: PublishedFile,
+        serves: Callable[[Record], bool],
+        now: float,
+    ) -> None:
+        """At startup, spare an unchanged file of games its publication, if our version is of it."""
+        record, signature = self.listed(name), source.signature
+        if record is None or record.root != source.root or record.life.renamed:
+            return
+        if self.is_published(name, source, signature.mtime, serves):
+            settling.seen.setdefault(name, Seen(signature, now, done=signature, content=self.as_target(name)))
 
     def first_scan(
         self,
@@ -298,6 +314,10 @@ class ShareRecords:
         """Return `Draft.follows_ns` for a file, if it would replace a model of ours."""
         is_followed = self._share.kind == "models" and not self._share.as_ and self.is_counting(name)
         return self._mtimes.get(name, 0) if is_followed else None
+
+    def is_far_ahead(self) -> bool:
+        """Return whether many of our versions have yet to reach a node that is there to take them."""
+        return self._query.unsent_count() > _MAX_AHEAD and self._query.has_receiver(self._share.kind)
 
     def backdate(self, record: Record, since: float) -> None:
         """Carry the age of a file's oldest change over to the version that publishes it."""

@@ -34,6 +34,11 @@ class Renames:
         self.pending: dict[str, str] = {}  # old name -> current name
         self.targets: set[str] = set()  # The new names of the renamed files.
 
+    @property
+    def is_following(self) -> bool:
+        """Whether an old name has yet to end, or its file to be found."""
+        return bool(self._old)
+
     def disappeared(self, name: str, signature: Signature, links: Collection[str] = ()) -> None:
         """Note that a published name is gone. `links` are other names that the file had before."""
         self._old[name] = _OldName(signature.identity(), links)
@@ -77,7 +82,8 @@ class InodeRenames(Renames):
 
     def __init__(self) -> None:
         super().__init__()
-        self._files: dict[str, Signature] = {}
+        self._inodes: dict[str, int] = {}
+        self._names: dict[int, tuple[str, ...]] = {}  # by inode
         self._earlier: dict[str, list[_OldName]] = {}
 
     def disappeared(self, name: str, signature: Signature, links: Collection[str] = ()) -> None:
@@ -98,7 +104,19 @@ class InodeRenames(Renames):
 
     def had_inode(self, name: str, inode: int) -> None:
         """Note the inode that a name had before the next scan."""
-        self._files[name] = Signature(0, 0, 0, inode)
+        self._unlink(name)
+        self._inodes[name] = inode
+        self._names[inode] = (*self._names.get(inode, ()), name)
+
+    def _unlink(self, name: str) -> None:
+        inode = self._inodes.pop(name, None)
+        if inode is not None and (
+            others := tuple(other for other in self._names.pop(inode) if other != name)
+        ):
+            self._names[inode] = others
+
+    def _file(self, name: str) -> Signature:
+        return Signature(0, 0, 0, self._inodes[name])
 
     def forget(self, name: str) -> None:
         """Stop following an old name. It is no longer pending, even before the next scan."""
@@ -112,28 +130,24 @@ class InodeRenames(Renames):
 
     def copied(self, old: str, new: str) -> None:
         """Follow a file in place of one that was truncated or deleted, because it is a copy of that."""
-        if new in self._files and old in self._old:
-            self._old[old] = _OldName(self._files[new].identity(), ())
+        if new in self._inodes and old in self._old:
+            self._old[old] = _OldName(self._file(new).identity(), ())
             self.pending[old] = new
 
     def scanned(
-        self, names: Collection[str], inodes: Mapping[str, int], publishing: Container[str] = ()
+        self, gone: Iterable[str], inodes: Mapping[str, int], publishing: Container[str] = ()
     ) -> None:
-        """Process a scan that found `names`. `inodes` has those that are new, or may have been replaced."""
-        gone = [
-            name
-            for name, file in self._files.items()
-            if name not in names or inodes.get(name, file.inode) != file.inode
-        ]
-        links: dict[Signature, list[str]] = {}
-        for name, file in self._files.items() if gone else ():
-            links.setdefault(file, []).append(name)
-        for name in gone:
-            file = self._files.pop(name)
-            self.disappeared(name, file, links[file])
+        """Process a scan. `inodes` has the names that are new, or may have been replaced."""
+        replaced = (name for name, inode in inodes.items() if self._inodes.get(name, inode) != inode)
+        lost = [name for name in (*gone, *replaced) if name in self._inodes]
+        for name in lost:
+            self.disappeared(name, self._file(name), self._names[self._inodes[name]])
+        for name in lost:
+            self._unlink(name)
         for name, inode in inodes.items():
             self.had_inode(name, inode)
-        self.update(self._files, publishing)
+        followed = (name for old in self._old.values() for name in self._names.get(old.identity[-1], ()))
+        self.update({name: self._file(name) for name in followed}, publishing)
         for name in self._earlier.keys() - self._old.keys():
             if self._earlier[name]:
                 self.rule_out(name)  # Its last file was deleted.

@@ -10,10 +10,13 @@ times is in doubt: it is hashed again when it comes to rest, and when its writer
 A whole zip or safetensors file usually needs no settle time: see `early.py`. A model whose writer has only
 paused needs more. Some programs never close their files, so that wait is limited. In a mirror,
 `mirror/saves.py` decides instead about all files that are part of a save.
+
+A scan may be *partial*. It then covers the files that have changed and those of `to_examine`, and names the
+ones that are `gone`. All others are as they were, and cost nothing.
 """
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import attrgetter
@@ -96,6 +99,12 @@ class Seen:
         return signature.tick > FINE_TICK and read_at < self.since + signature.tick / 1e9
 
     @property
+    def is_active(self) -> bool:
+        """Whether a program has written it since it was first found. `chown -R` changes only ctimes."""
+        is_same = self.done is not None and self.done.same_file(self.signature)
+        return self.since > self.first_found and not is_same
+
+    @property
     def is_in_doubt(self) -> bool:
         """Whether it may differ from its version, even with the same signature."""
         return self.evidence in (Evidence.SAMPLES, Evidence.TIMES)
@@ -154,6 +163,9 @@ class Settling:
         self.flushed_at = -math.inf  # when a drain last asked for every file
         self.share = share
         self.scanner = scanner
+        self._open: dict[str, Seen] = {}  # includes each file that is unpublished, busy or in doubt
+        self._leaving: set[str] = set()  # gone while they were busy
+        self._last_scan = -math.inf
         self._live = KINDS[share.kind].has_games
         self._appends = KINDS[share.kind].appends and not share.after
         self._finishes_singly = share.finishes_early and not share.sends_saves
@@ -164,6 +176,34 @@ class Settling:
     def forget_idle(self) -> None:
         """Forget every file that is not being published, so that the next scan finds it anew."""
         self.seen = {name: seen for name, seen in self.seen.items() if seen.busy}
+        self._open = dict(self.seen)
+
+    def try_again(self, name: str) -> None:
+        """Have a file published although it has not changed."""
+        if name in self.seen:
+            self.seen[name].done = None
+            self._open[name] = self.seen[name]
+
+    def open_names(self) -> list[str]:
+        """Return the files that may be unpublished or in doubt."""
+        return list(self._open)
+
+    def to_examine(self) -> list[str]:
+        """Return the files that the next partial scan has to cover, even if they have not changed."""
+        return [*[name for name, seen in self._open.items() if not seen.busy], *self.renames.targets]
+
+    @property
+    def needs_scans(self) -> bool:
+        """Whether a decision is open that no change in the folder will announce.
+
+        Games that are only in doubt can wait for the slow poll: their lines are published.
+        """
+        return any(self.changes()) if self._live else bool(self._open) or self.renames.is_following
+
+    def busy_and_gone(self, found: Container[str], gone: Iterable[str]) -> set[str]:
+        """Return the files that are still being published, although their last scan lacked them."""
+        names = (name for name in (*self._leaving, *gone) if name not in found)
+        return {name for name in names if name in self.seen and self.seen[name].busy}
 
     def unpublished(self, names: Iterable[str], since: float) -> list[str]:
         """Return the files that have changes from before `since` and are neither published nor refused."""
@@ -176,7 +216,7 @@ class Settling:
 
     def changes(self) -> Iterator[tuple[str, float]]:
         """Yield each file that waits for publication, with the time of its oldest unpublished change."""
-        waiting = (name for name, seen in self.seen.items() if seen.done != seen.signature)
+        waiting = (name for name, seen in self._open.items() if seen.done != seen.signature)
         return ((name, self.seen[name].changed_at) for name in waiting if not self._stays(name))
 
     def is_untried(self, name: str, signature: Signature) -> bool:
@@ -235,12 +275,21 @@ class Settling:
             remedy = "lower `settle_seconds`, or share a growing file with `kind: files`"
         return f"it is never unchanged for {self.share.settle_seconds:g} s; {remedy}"
 
-    def finished(self, found: Mapping[str, Signature], now: float, *, is_extra: bool = False) -> list[str]:
+    def finished(
+        self,
+        found: Mapping[str, Signature],
+        now: float,
+        *,
+        gone: Iterable[str] | None = None,
+        is_extra: bool = False,
+    ) -> list[str]:
         """Process one scan, and return the names that are ready to publish.
 
-        An extra scan, between two polls, follows the last one too closely to confirm a mark.
+        With `gone`, the scan is partial. An extra scan, between two polls, follows the last one too
+        closely to confirm a mark.
         """
-        self._forget_gone(found)
+        self._forget_gone(found, [name for name in self.seen if name not in found] if gone is None else gone)
+        self._last_scan = now
         self._unsettled = []
         ready = []
         settling = []
@@ -273,17 +322,27 @@ class Settling:
                 is_marked=self.scanner.is_marked(name, seen.signature),
                 preexisting=seen.preexisting,
             )
-            for name, seen in self.seen.items()
+            for name, seen in ((name, self.seen[name]) for name in found)
             if now < seen.since + self.share.settle_seconds and seen.done != seen.signature and not seen.busy
         }
-        return self._early.finished(found, changes, now)
+        # A whole file is judged with the others in its folder, which a partial scan lacks.
+        folders = tuple({name[: name.rfind("/") + 1] for name, change in changes.items() if change.is_whole})
+        beside = (name for name in self.seen if name.startswith(folders)) if folders else ()
+        names = (name for name in (*beside, *self._early.on_trial()) if name in self.seen)
+        present = {name: self.seen[name].signature for name in names if name not in self._leaving}
+        return self._early.finished(present, changes, now)
 
-    def _forget_gone(self, found: Mapping[str, Signature]) -> None:
-        gone = [name for name, seen in self.seen.items() if name not in found and not seen.busy]
+    def _forget_gone(self, found: Mapping[str, Signature], missing: Iterable[str]) -> None:
+        known = [name for name in missing if name in self.seen]
+        for name in set(known) - self._leaving:
+            self.seen[name].last_found = self._last_scan
+        gone = [name for name in known if not self.seen[name].busy]
+        self._leaving = {name for name in (*self._leaving, *known) if name not in found}.difference(gone)
         if not self._live and not self.share.as_:
             self._follow_renames(gone, found)
         for name in gone:
             del self.seen[name]
+            self._open.pop(name, None)
             self.scanner.forget(name)
             self.pacers.pop(name, None)
             self.refused.pop(name, None)
@@ -301,6 +360,10 @@ class Settling:
             seen.since = now
             seen.scans = 0
         seen.last_found = now
+        if seen.done != signature or seen.busy or seen.is_in_doubt:
+            self._open[name] = seen
+        else:
+            self._open.pop(name, None)
         return seen
 
     def may_try(self, name: str, now: float) -> bool:
@@ -368,15 +431,19 @@ class Settling:
 
     def _follow_renames(self, gone: list[str], found: Mapping[str, Signature]) -> None:
         names: dict[tuple[int, int, int], list[str]] = {}
-        for name, seen in self.seen.items() if gone else ():
-            names.setdefault(seen.signature.identity(), []).append(name)
+        inodes = {done.inode for name in gone if (done := self.seen[name].done) is not None}
+        for name, seen in self.seen.items() if inodes else ():
+            if seen.signature.inode in inodes:
+                names.setdefault(seen.signature.identity(), []).append(name)
         for name in gone:
             old = self.seen[name]
             if old.done is not None:
                 same_file = names.get(old.done.identity(), ())
                 links = [other for other in same_file if self.seen[other].since < old.last_found]
                 self.renames.disappeared(name, old.done, links)
-        self.renames.update(found)
+        # The scan before may have found the new name already.
+        others = {name for group in names.values() for name in group}.difference(gone, self._leaving, found)
+        self.renames.update({**found, **{name: self.seen[name].signature for name in sorted(others)}})
 
     def _pace(self, name: str, seen: Seen, now: float) -> None:
         """Give a changed database a pacer, and notify that if the writer has paused."""

@@ -38,7 +38,6 @@ from ringgossip.net.thread_pools import Workers
 from ringgossip.node.cut_models import Expectation, Stump
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import Outcome, PathTaken, Postponed, Publication
-from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.stray_wals import StrayWals
@@ -75,10 +74,13 @@ class Attempts:
         after: trio.Event | None = None,
         signed: trio.Event | None = None,
         earlier: Collection[str] | None = None,
+        is_batch: bool = False,
     ) -> None:
-        """Publish finished files together. The other arguments are those of `Publication`."""
+        """Publish finished files together.
+
+        A batch is read in a thread of its own. The other arguments are those of `Publication`.
+        """
         started = trio.current_time()
-        is_batch = all(is_tiny(self.settling, *file) for file in files.items())
         publish = self.publish_tiny if is_batch else self.publish_usual
         real = await self.workers.call(partial(_resolve, self.scanner.top, files)) if self.deliveries else {}
         files = {
@@ -100,7 +102,9 @@ class Attempts:
             seen = self.settling.seen[name]
             seen.reading = seen.reading._replace(stray_wal=str(wals[name].path))
         batch = [
-            self._publication(name, signature, after, signed, earlier, is_link=name in links)
+            self._publication(
+                name, signature, after, signed, earlier, is_link=name in links, in_batch=is_batch
+            )
             for name, signature in files.items()
         ]
         try:
@@ -121,8 +125,8 @@ class Attempts:
             [outcome] = await self.publish_usual([last])
         except PeerGone:
             return ""
-        if (seen := self.settling.seen.get(name)) is not None:
-            seen.done = None  # An attempt that was under way may have read the next file of this name.
+        # An attempt that was under way may have read the next file of this name.
+        self.settling.try_again(name)
         return str(outcome).replace(str(path), "it") if isinstance(outcome, Exception) else ""
 
     def _publication(
@@ -134,6 +138,7 @@ class Attempts:
         earlier: Collection[str] | None,
         *,
         is_link: bool,
+        in_batch: bool,
     ) -> Publication:
         share, seen, is_folder = self.share, self.settling.seen[name], name.endswith("/")
         reference = seen.target
@@ -159,7 +164,7 @@ class Attempts:
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
-            reading=seen.reading._replace(link_to=link_to),
+            reading=seen.reading._replace(link_to=link_to, in_batch=in_batch),
             expected=self._expectation(name, signature),
             earlier=earlier,
             left_at=seen.left_at,

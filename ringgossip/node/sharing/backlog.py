@@ -2,12 +2,23 @@
 
 Files that finish in one scan are read concurrently, but signed in the order of their modification times; with
 `as:`, they go one at a time. Tiny files go in batches through a queue of their own, so that they never wait
-behind large ones. The files of a save are one batch. The first pass over a large database has its own queue
-too, which leaves some of the folder's threads to new games.
+behind large ones. The files of a save are one batch.
+
+New goes before old. Old files have queues and threads of their own, so both make progress:
+
+| files | which are old | their order |
+|---|---|---|
+| games | of those that one scan finds, all but the latest few | the latest first, in batches |
+| others, except in a mirror and with `as:` | those that were there at the start | the oldest first |
+
+An old file that changes is taken back, and comes again as a new one. The first pass over a large database
+has its own queue too.
 """
 
-from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from itertools import count
+from typing import NamedTuple
 
 import trio
 
@@ -15,54 +26,101 @@ from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.folders.mirror.save import Batch
 from ringgossip.folders.sharing.settling import Settling
+from ringgossip.kinds import KINDS
 from ringgossip.storage.snapshots.helper import is_large
 
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
 FIRST_PASSES = 3  # Most large databases that are read for the first time at once.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.
 _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
+_BATCH_BYTES = 1 << 20  # of old games. A file that changes while its batch is read has to wait for it.
+_MAX_PAUSE = 5.0  # seconds after a batch of old games
+_PAUSE_POLL = 0.1
+_OLDEST_TURN = 4  # Each fourth batch of games takes the oldest, or a flood of new files would starve them.
 
 
 # For the files of one save: the names of those that have left before. Otherwise None.
 _Earlier = Collection[str] | None
-_Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event, _Earlier], Awaitable[None]]
-
-
-def is_tiny(settling: Settling, name: str, signature: Signature) -> bool:
-    """Return whether a file may be published in a batch with others."""
-    share = settling.share
-    return not (settling.is_database(name) or share.as_ or share.has_folders) and signature.size <= TINY_BYTES
+_Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event, _Earlier, bool], Awaitable[None]]
 
 
 class Backlog:
     """The files of one `share:` entry that wait for publication."""
 
-    def __init__(self, settling: Settling, nursery: trio.Nursery, publish: _Publish) -> None:
+    def __init__(
+        self, settling: Settling, nursery: trio.Nursery, publish: _Publish, is_far_ahead: Callable[[], bool]
+    ) -> None:
         self._settling = settling
         self._usual = _Queue(nursery, publish, 1 if settling.share.as_ else _MAX_PUBLICATIONS, 1)
         self._databases = _Queue(nursery, publish, _MAX_PUBLICATIONS, 1)
         self._first_passes = _Queue(nursery, publish, FIRST_PASSES, 1)
         self._tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
+        self._old_usual = _Queue(nursery, publish, FIRST_PASSES, 1)
+        self._old_tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
+        self._old_games = _OldGames(nursery, publish, is_far_ahead)
+
+    def take_back(self, found: Mapping[str, Signature], gone: Iterable[str]) -> None:
+        """Take the old files that have changed or gone out of their queues, before a scan is judged."""
+        seen = self._settling.seen
+        changed = (name for name in found if name in seen and seen[name].signature != found[name])
+        for name in (*changed, *gone):
+            if any(queue.remove(name) for queue in (self._old_games, self._old_tiny, self._old_usual)):
+                seen[name].busy = False
 
     def add(self, batches: list[Batch]) -> None:
         """Queue the finished saves of one scan. Each is signed after the one before it in its queue."""
         begun: set[_Queue] = set()
+        old_games = self._old_among(batches)
         for names, earlier, left_at in batches:
             files = {name: self._settling.seen[name].signature for name in names}
             for name in names:
                 self._settling.seen[name].busy = True
                 self._settling.seen[name].left_at = left_at
             first, *others = names
-            is_save = bool(others or earlier)
-            queue = (
-                self._tiny if not is_save and is_tiny(self._settling, first, files[first]) else self._usual
-            )
+            if first in old_games:
+                continue
             if self._settling.is_database(first):
                 is_first_pass = self._settling.seen[first].done is None and is_large(files[first].size)
                 (self._first_passes if is_first_pass else self._databases).add(files, False, None)
             else:
-                queue.add(files, queue in begun, earlier if is_save else None)
+                is_save = bool(others or earlier)
+                queue = self._queue_for(first, is_save=is_save)
+                is_tiny = all(map(self._is_tiny, names))
+                queue.add(files, queue in begun, earlier if is_save else None, is_tiny=is_tiny)
                 begun.add(queue)
+        self._old_games.add(old_games)
+
+    def _old_among(self, batches: list[Batch]) -> dict[str, Signature]:
+        """Return the files of games that go in batches, the latest last."""
+        share = self._settling.share
+        if not KINDS[share.kind].has_games or share.mirror or share.as_:
+            return {}
+        states = ((name, self._settling.seen[name]) for batch in batches for name in batch.names)
+        files = [
+            (name, seen.signature)
+            for name, seen in states
+            if not (seen.is_active or is_large(seen.signature.size))
+        ]
+        files.sort(key=lambda file: file[1].mtime)
+        return dict(files[:-_MAX_PUBLICATIONS])
+
+    def _is_tiny(self, name: str) -> bool:
+        share = self._settling.share
+        return not (share.as_ or share.has_folders) and self._settling.seen[name].signature.size <= TINY_BYTES
+
+    def _queue_for(self, name: str, *, is_save: bool) -> "_Queue":
+        share = self._settling.share
+        is_old = self._settling.seen[name].preexisting and not (share.mirror or share.as_)
+        if not is_save and self._is_tiny(name):
+            return self._old_tiny if is_old else self._tiny
+        return self._old_usual if is_old else self._usual
+
+
+class _Waiting(NamedTuple):
+    files: Mapping[str, Signature]
+    follows: bool
+    earlier: _Earlier
+    is_tiny: bool
 
 
 class _Queue:
@@ -73,22 +131,71 @@ class _Queue:
         self._nursery = nursery
         self._publish = publish
         self._free = tasks
-        self._waiting: deque[tuple[Mapping[str, Signature], bool, _Earlier]] = deque()
+        self._waiting: OrderedDict[str, _Waiting] = OrderedDict()  # by the first name
         self._signed: trio.Event | None = None  # of the batch that began last
 
-    def add(self, files: Mapping[str, Signature], follows: bool, earlier: _Earlier) -> None:
-        self._waiting.append((files, follows, earlier))
+    def add(
+        self, files: Mapping[str, Signature], follows: bool, earlier: _Earlier, *, is_tiny: bool = False
+    ) -> None:
+        self._waiting[next(iter(files))] = _Waiting(files, follows, earlier, is_tiny)
         if self._free:
             self._free -= 1
             self._nursery.start_soon(self._work)
 
+    def remove(self, name: str) -> bool:
+        """Drop a file whose turn has not come; return whether there was one."""
+        return self._waiting.pop(name, None) is not None
+
     async def _work(self) -> None:
         while self._waiting:
-            batch = [self._waiting.popleft() for _ in range(min(self._batch, len(self._waiting)))]
-            _, follows, earlier = batch[0]
+            batch = [
+                self._waiting.popitem(last=False)[1] for _ in range(min(self._batch, len(self._waiting)))
+            ]
+            _, follows, earlier, is_tiny = batch[0]
             after = self._signed if follows else None
             signed = self._signed = trio.Event()
-            files = {name: signature for save, _, _ in batch for name, signature in save.items()}
-            await self._publish(files, after, signed, earlier)
+            files = {name: signature for save in batch for name, signature in save.files.items()}
+            await self._publish(files, after, signed, earlier, is_tiny)
             signed.set()  # also if nothing was signed
+        self._free += 1
+
+
+class _OldGames:
+    """Publishes files of games in batches. Their order does not matter to readers.
+
+    Forty players can sign records much faster than a trainer can fetch their files, and a new game would wait
+    behind those records. So batches slow down while `is_far_ahead`, but they never stop.
+    """
+
+    def __init__(self, nursery: trio.Nursery, publish: _Publish, is_far_ahead: Callable[[], bool]) -> None:
+        self._is_far_ahead = is_far_ahead
+        self._nursery = nursery
+        self._publish = publish
+        self._free = _TINY_BATCHES
+        self._waiting: OrderedDict[str, Signature] = OrderedDict()  # the latest last
+        self._turns = count(1)
+
+    def add(self, files: Mapping[str, Signature]) -> None:
+        self._waiting.update(files)
+        while files and self._free:
+            self._free -= 1
+            self._nursery.start_soon(self._work)
+
+    def remove(self, name: str) -> bool:
+        """Drop a file whose turn has not come; return whether there was one."""
+        return self._waiting.pop(name, None) is not None
+
+    async def _work(self) -> None:
+        while self._waiting:
+            takes_latest = next(self._turns) % _OLDEST_TURN > 0
+            batch: dict[str, Signature] = {}
+            size = 0
+            while self._waiting and len(batch) < _TINY_BATCH and size < _BATCH_BYTES:
+                name, signature = self._waiting.popitem(last=takes_latest)
+                batch[name] = signature
+                size += signature.size
+            await self._publish(batch, None, trio.Event(), None, True)
+            with trio.move_on_after(_MAX_PAUSE):
+                while self._waiting and self._is_far_ahead():
+                    await trio.sleep(_PAUSE_POLL)
         self._free += 1

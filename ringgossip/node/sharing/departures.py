@@ -13,7 +13,7 @@ was published, it is only *in doubt*: that is what an ordinary clean-up looks li
 """
 
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -87,17 +87,25 @@ class Departures:
         self._attempts = attempts
         self._folder = attempts.share.folder
         self._selection = selection_of(attempts.share)
-        self._found: Mapping[str, Signature] = {}
+        self._found: dict[str, Signature] = {}
         self._files: dict[str, _File] = {}  # the one that changed last is last
         self._leaving: list[_File] = []
         self._departures: list[tuple[_Departure, _File]] = []
         self._unpublished: dict[_Departure, float] = {}  # with the time of the failure
 
-    def scanned(self, found: dict[str, Signature]) -> None:
-        """Note the files that have left, and hold those that have changed. Blocks."""
-        files = self._empty_files() | found
+    def scanned(self, found: dict[str, Signature], examined: Collection[str] | None = None) -> None:
+        """Note the files that have left, and hold those that have changed. Blocks.
+
+        A partial scan passes the names that it has `examined`.
+        """
+        empty = self._attempts.scanner.odd.empty
+        files = (
+            self._states_of_empty(empty if examined is None else filter(empty.__contains__, examined)) | found
+        )
         changed = [name for name in files if files[name] != self._found.get(name)]
-        self._found = dict(files)
+        for name in [name for name in (self._found if examined is None else examined) if name not in files]:
+            self._found.pop(name, None)
+        self._found.update(files)
         for name, file in list(self._files.items()):
             seen = self._attempts.settling.seen.get(name)
             done = None if seen is None else seen.done
@@ -128,10 +136,10 @@ class Departures:
         same = (file for file in self._files.values() if file.inode == departure.inode)
         return any(file.signature.size >= departure.state.size for file in same)
 
-    def _empty_files(self) -> dict[str, Signature]:
+    def _states_of_empty(self, names: Iterable[str]) -> dict[str, Signature]:
         """A writer that buffers may fill its file only when it closes it, just before the move."""
         files = {}
-        for name in self._attempts.scanner.odd.empty:
+        for name in names:
             with suppress(OSError):
                 files[name] = Signature.of((self._folder / name).lstat())
         return files

@@ -87,6 +87,21 @@ class SharedNames:
         self.absences.restore(_selected(share, (name for name in sources if name not in done)))
         return done
 
+    async def first_scan_of_games(
+        self, settling: Settling, found: Mapping[str, Signature], now: float
+    ) -> None:
+        """Note the files of games whose state shows that they are published, so that none is opened."""
+        share, store = settling.share, self._engine.store
+        sources: dict[str, PublishedFile] = {}
+        if found and not (share.as_ or share.sidecars or share.hold):
+            with suppress(StoreError):  # Then every file is compared as usual.
+                find = partial(store.unchanged_games, share.kind, share.folder.absolute(), found)
+                sources = await self._engine.pools.index.call(find)
+        for number, (name, source) in enumerate(sources.items(), 1):
+            if number % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+            self.records.found_unchanged(settling, name, source, store.has_small_snapshot, now)
+
     async def _end_lone_metadata(self, found: Mapping[str, Signature]) -> None:
         """Make way for the whole folders. If that takes too long, their files travel singly."""
         engine = self._engine

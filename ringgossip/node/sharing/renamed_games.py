@@ -13,10 +13,12 @@ If the comparison leaves a doubt, both names are delivered, and `status` warns.
 """
 
 import math
+import os
 import shlex
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from heapq import nlargest
 from pathlib import Path
 from typing import Final
 
@@ -63,7 +65,8 @@ class RenamedGames:
         self._records = records
         self._withdraw = withdraw
         self._renames = InodeRenames()
-        self._found: Mapping[str, Signature] = {}
+        self._found: dict[str, Signature] = {}
+        self._recent: dict[str, None] = {}  # the files that changed last: a copy is among them
         self._is_first_scan = True
         self._doubts: dict[Record, str] = {}  # the last version of an old name -> the new name
         self._following: set[str] = set()
@@ -73,24 +76,31 @@ class RenamedGames:
     async def scanned(
         self,
         found: Mapping[str, Signature],
+        gone: Collection[str],
         settling: Settling,
         workers: Workers,
         nursery: trio.Nursery,
     ) -> None:
-        """Process a scan, before its files are published."""
+        """Process a scan, which may be partial, before its files are published."""
         before = self._found
         # The signature of a database with a WAL has no real inode.
         changed = [name for name in found if name not in before or before[name].inode != found[name].inode]
         inodes = await workers.call(partial(_inodes, self._share.folder, changed)) if changed else {}
         if self._is_first_scan:
             self._is_first_scan = False
-            await self._note_renames_before_start(found, inodes, workers)
-        self._found = found
+            gone = await self._note_renames_before_start(found, inodes, workers)
+        written = (name for name in found if before.get(name) != found[name])
+        for name in reversed(nlargest(_MAX_TRIED, written, key=lambda name: found[name].ctime)):
+            put_newest(self._recent, name, None, _MAX_TRIED)
+        self._found.update(found)
+        for name in gone:
+            self._found.pop(name, None)
+            self._recent.pop(name, None)
         # A file may be rotated between its snapshot and the signing, which waits for seconds after a start.
         # Only then is the last version of its old name known.
-        publishing = {name for name in settling.seen.keys() - found.keys() if settling.seen[name].busy}
-        self._renames.scanned(found, inodes, publishing)
-        await self._follow_copies(found, settling.refused, workers)
+        publishing = settling.busy_and_gone(found, gone)
+        self._renames.scanned(gone, inodes, publishing)
+        await self._follow_copies(self._found, settling.refused, workers)
         for old in sorted(self._renames.pending.keys() - self._following - publishing):
             self._following.add(old)
             nursery.start_soon(self._follow, old)
@@ -98,7 +108,7 @@ class RenamedGames:
     @property
     def needs_scans(self) -> bool:
         """Whether an old name has yet to end, or its file to be found."""
-        return bool(self._renames.pending or self._renames.without_successor())
+        return self._renames.is_following
 
     async def _follow_copies(
         self, found: Mapping[str, Signature], refused: Collection[str], workers: Workers
@@ -111,7 +121,8 @@ class RenamedGames:
         lost = [record for record in lost if not record.life.has_offloaded_games]
         if not lost:
             return
-        listed = {name: self._records.listed(name) for name in found if name not in refused}
+        lost = nlargest(_MAX_TRIED, lost, key=lambda record: record.life.modified_ns)
+        listed = {name: self._records.listed(name) for name in self._recent if name not in refused}
         files = {name: found[name] for name, record in listed.items() if record is None or record.is_jsonl}
         unpublished = {name for name in files if listed[name] is None}
         find = partial(
@@ -144,8 +155,8 @@ class RenamedGames:
 
     async def _note_renames_before_start(
         self, found: Mapping[str, Signature], inodes: Mapping[str, int], workers: Workers
-    ) -> None:
-        """Find the inode that each of our missing files had. Only that of a database is stored."""
+    ) -> list[str]:
+        """Return our missing files, and find the inode that each had. Only that of a database is stored."""
         core = self._engine.core
         ours = [record for record in core.query.listed(self._share.kind) if record.origin == core.name]
         missing = [record for record in ours if record.name not in found and not record.life.renamed]
@@ -163,6 +174,7 @@ class RenamedGames:
                     inode = sample.inode if sample.inode in inodes.values() else inode
             if inode is not None and await workers.call(partial(self._has_left_folder, record.name)):
                 self._renames.had_inode(record.name, inode)
+        return [record.name for record in missing]
 
     def _has_left_folder(self, name: str) -> bool:
         path = str(self._share.folder.absolute() / name)
@@ -259,5 +271,5 @@ def _inodes(folder: Path, names: Iterable[str]) -> dict[str, int]:
     inodes = {}
     for name in names:
         with suppress(OSError):
-            inodes[name] = (folder / name).lstat().st_ino
+            inodes[name] = os.lstat(f"{folder}/{name}").st_ino
     return inodes

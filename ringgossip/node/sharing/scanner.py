@@ -17,12 +17,14 @@ from ringgossip.folders.sharing.settling import Marks, Seen
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format, read_form
-from ringgossip.node.sharing.scanning import OddGames, scan_folder
+from ringgossip.node.sharing.listing import Listing, parent_of
+from ringgossip.node.sharing.scanning import Findings, OddGames, scan_folder, selection_of
 from ringgossip.node.sharing.sidecars import Sidecars
+from ringgossip.node.sharing.skipped import EMPTY_FOLDER
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.sqlite_files import is_database_file
+from ringgossip.storage.files.sqlite_files import JOURNALS, is_database_file
 from ringgossip.storage.snapshots.file_events import file_events
 
 _MAX_CANDIDATES: Final = 64  # Thousands of new files settle, so that reading them delays no scan.
@@ -37,6 +39,7 @@ class Scanner(Marks):
         self, share: ShareFolder, deliveries: Deliveries | None = None, sidecars: Sidecars | None = None
     ) -> None:
         self.top = share.folder  # with symlinks resolved, as of the last scan
+        self.selection = selection_of(share)
         self._share = share
         self._is_delivered = (lambda _: False) if deliveries is None else deliveries.knows
         self._is_delivery = (lambda *_: False) if deliveries is None else deliveries.is_as_delivered
@@ -49,9 +52,16 @@ class Scanner(Marks):
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
         self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
+        self._kept = Findings(
+            share=share,
+            top=self.top,
+            is_delivered=self._is_delivered,
+            renamed=self._renamed,
+            odd=self.odd if self._live else None,
+        )
 
     def scan(self, known: Mapping[str, Seen]) -> tuple[dict[str, Signature], dict[str, str]]:
-        """Scan the folder; return (name -> stat signature, skipped name -> reason). Blocks."""
+        """Scan the whole folder; return (name -> stat signature, skipped name -> reason). Blocks."""
         skipped: dict[str, str] = {}
         self.top = self._share.folder.resolve()
         self.left_out, take = {}, self.folders.take if self._share.has_folders else None
@@ -59,21 +69,55 @@ class Scanner(Marks):
         odd = self.odd if self._live else None
         scan = scan_folder(self._share, self._renamed, skipped, self._is_delivered, take, self.left_out, odd)
         found = {name: signature for name, signature in scan if not name.endswith(self._share.sidecars)}
-        if not self._live:
-            self._note_renames(found, known)
-        at_rest = (name for name, seen in known.items() if seen.is_in_doubt and seen.done == found.get(name))
-        self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
-        if self._share.finishes_early and not self._share.sends_saves:
-            self._note_candidates(found, known)
-        if self._sidecars is not None:
-            waiting = (name for name in found if name in known and known[name].done != found[name])
-            self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
+        self._note_marks(found, known)
         for name in found.keys() & self.folders.links.keys():
             del self.folders.links[name]  # It is a file now.
         found |= self.folders.finish(self.top, skipped, self.left_out)
         if self._share.sends_saves:
             self._note_unpublished(found, known)
         return found, skipped
+
+    def examine(
+        self, listing: Listing, names: Iterable[str], known: Mapping[str, Seen]
+    ) -> tuple[dict[str, Signature], dict[str, str]]:
+        """Like `scan`, for only these names of a kept listing. The skipped names are still all. Blocks."""
+        findings, selection = self._kept, self.selection
+        self.top = findings.top = listing.top
+        self.left_out = findings.left_out
+        found = {}
+        for name in names:
+            findings.forget(name)
+            is_relevant = selection.matches(name) or listing.is_link(name) or listing.error_of(name)
+            if name and is_relevant and listing.is_open_to(selection, parent_of(name)):
+                signature = None if selection.ignores(name) else self._examine(listing, name)
+                if signature is not None and not name.endswith(self._share.sidecars):
+                    found[name] = signature
+        self._note_marks(found, known)
+        return found, dict(findings.skipped)
+
+    def _examine(self, listing: Listing, name: str) -> Signature | None:
+        has_journal = any(listing.has_file(name + suffix) for suffix in JOURNALS)
+        if listing.has_file(name):
+            return self._kept.examine(name, is_link=listing.is_link(name), has_journal=has_journal)
+        if error := listing.error_of(name):
+            self._kept.skip(name, f"it cannot be read: {error}")
+        elif listing.is_empty_folder(name):
+            self._kept.skip(name, EMPTY_FOLDER)
+        elif has_journal and not listing.is_folder(name):
+            self._kept.note_lone_wal(name)
+        return None
+
+    def _note_marks(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
+        if not self._live:
+            self._note_renames(found, known)
+        states = {name: seen for name in found if (seen := known.get(name)) is not None}
+        at_rest = (name for name, seen in states.items() if seen.is_in_doubt and seen.done == found[name])
+        self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
+        if self._share.finishes_early and not self._share.sends_saves:
+            self._note_candidates(found, known)
+        if self._sidecars is not None:
+            waiting = (name for name, seen in states.items() if seen.done != found[name])
+            self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
 
     def _note_candidates(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         unpublished = (name for name in found if name in known and known[name].done != found[name])

@@ -4,6 +4,7 @@ Symlinks are followed only within the folder, and the store checks this again wh
 (`storage.inside`).
 """
 
+import math
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
@@ -21,9 +22,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
+from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, JOURNALS, with_journal
 
-_JOURNALS: Final = ("-wal", "-journal")  # A commit ends with a change to one of these.
 _MAX_LINKED_FOLDERS: Final = 100  # A link may lead to a whole data set.
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
 # to 10 ms. Timestamps this close together are taken to come from the same rename.
@@ -32,10 +32,9 @@ CLOCK_TICK_NS: Final = 10_000_000
 
 @dataclass(slots=True)
 class OddGames:
-    """The names in a folder of games that need a decision, or a watch."""
+    """The names in a folder of games that need a decision."""
 
-    folders: list[str] = field(default_factory=list)  # all that were listed
-    empty: list[str] = field(default_factory=list)
+    empty: dict[str, None] = field(default_factory=dict)
     aliases: dict[str, str] = field(default_factory=dict)  # symlinks, each with its selected target
     lone_wals: dict[str, Signature] = field(default_factory=dict)  # by the name of the missing database
 
@@ -82,15 +81,18 @@ def scan_folder(
     for which `take_whole(top, name, mtime of its parent)` is true. Matching folders that are empty or
     symlinks go to `left_out`, and what is unusual among games to `odd`.
     """
-    top = share.folder.resolve(strict=True)
-    selection = selection_of(share)
+    findings = Findings(
+        share=share,
+        top=share.folder.resolve(strict=True),
+        is_delivered=is_delivered,
+        renamed={} if renamed is None else renamed,
+        skipped={} if skipped is None else skipped,
+        left_out={} if left_out is None else left_out,
+        odd=odd,
+        max_skipped=MAX_SKIPPED,
+    )
+    top, selection = findings.top, selection_of(share)
     pending = [""]
-
-    def skip(name: str, why: str) -> None:
-        names = left_out if why in (EMPTY_FOLDER, LINKED_FOLDER) else skipped
-        if names is not None and len(names) < MAX_SKIPPED:
-            names[name] = why
-
     while pending:
         below = pending.pop()
         try:
@@ -101,52 +103,115 @@ def scan_folder(
             if not below:
                 raise
             if not isinstance(error, FileNotFoundError | NotADirectoryError):
-                skip(below, f"it cannot be read: {error.strerror}")
+                findings.skip(below, f"it cannot be read: {error.strerror}")
             continue
-        if odd is not None:
-            odd.folders.append(below)
         if below and not entries and selection.matches(below):
-            skip(below, EMPTY_FOLDER)
-        have_journal = {entry.name.rpartition("-")[0] for entry in entries if entry.name.endswith(_JOURNALS)}
-        if odd is not None and have_journal:
-            missing = have_journal.difference(entry.name for entry in entries)
-            odd.lone_wals.update(_lone_wals(selection, top, (str(Path(below, name)) for name in missing)))
+            findings.skip(below, EMPTY_FOLDER)
+        have_journal = {entry.name.rpartition("-")[0] for entry in entries if entry.name.endswith(JOURNALS)}
+        for missing in sorted(have_journal and have_journal.difference(entry.name for entry in entries)):
+            findings.note_lone_wal(str(Path(below, missing)))
         for entry in entries:
             name = f"{below}/{entry.name}" if below else entry.name
             if selection.ignores(name):
                 continue
-            with suppress(OSError):  # `_examine` reports the error below.
+            with suppress(OSError):  # `examine` reports the error.
                 if entry.is_dir(follow_symlinks=False):
                     if take_whole is None or not take_whole(top, name, changed):
                         pending.append(name)
                     continue
-            matches = not entry.name.endswith(JOURNAL_SUFFIXES) and selection.matches(name)
-            if share.folders is True and not (matches and os.path.isdir(entry)):  # noqa: PTH112
-                continue
-            if not matches and not entry.is_symlink():
-                continue
-            if is_delivered is not None and _leads_out(entry, top) and is_delivered(top / name):
-                continue  # A link within the folder is a program's, even in the place of a delivery.
-            found, why = _examine(entry, name, top, matches)
-            if why is not None:
-                skip(name, why)
-            elif found is not None and not found.st_size and KINDS[share.kind].has_games:
-                if odd is not None:
-                    odd.empty.append(name)
-            elif found is not None:
-                if odd is not None and entry.is_symlink():
-                    odd.aliases.update(_alias(share, selection, top, name))
-                signature = Signature.of(found)
-                if renamed is None:
-                    pass
-                elif signature.ctime <= signature.mtime:
-                    # The file's last change was a write. Forget the rename, so a later chmod is not taken for
-                    # one.
-                    renamed.pop(name, None)
-                elif abs(signature.ctime - changed) < CLOCK_TICK_NS:
-                    renamed[name] = signature.inode
-                may_have_journal = entry.name in have_journal or entry.is_symlink()
-                yield name, _with_journal(signature, entry.path) if may_have_journal else signature
+            has_journal = entry.name in have_journal
+            signature = findings.examine(
+                name, is_link=entry.is_symlink(), has_journal=has_journal, changed=changed
+            )
+            if signature is not None:
+                yield name, signature
+
+
+@dataclass(kw_only=True)
+class Findings:
+    """Examines single files for one `share:` entry, and notes what `scan_folder` describes. Methods block."""
+
+    share: ShareFolder
+    top: Path
+    is_delivered: Callable[[Path], bool] | None
+    renamed: dict[str, int]
+    skipped: dict[str, str] = field(default_factory=dict)
+    left_out: dict[str, str] = field(default_factory=dict)
+    odd: OddGames | None
+    max_skipped: float = math.inf
+
+    def __post_init__(self) -> None:
+        self._selection = selection_of(self.share)
+
+    def skip(self, name: str, why: str) -> None:
+        names = self.left_out if why in (EMPTY_FOLDER, LINKED_FOLDER) else self.skipped
+        if len(names) < self.max_skipped:
+            names[name] = why
+
+    def forget(self, name: str) -> None:
+        """Drop the notes on a name, before it is examined again."""
+        self.skipped.pop(name, None)
+        self.left_out.pop(name, None)
+        if self.odd is not None:
+            self.odd.empty.pop(name, None)
+            self.odd.aliases.pop(name, None)
+            self.odd.lone_wals.pop(name, None)
+
+    def examine(
+        self, name: str, *, is_link: bool, has_journal: bool, changed: int | None = None
+    ) -> Signature | None:
+        """Return the signature of a file that the entry publishes. `changed` is its folder's mtime."""
+        share, top, path = self.share, self.top, f"{self.top}/{name}"
+        matches = not name.endswith(JOURNAL_SUFFIXES) and self._selection.matches(name)
+        if share.folders is True and not (matches and os.path.isdir(path)):  # noqa: PTH112
+            return None
+        if not matches and not is_link:
+            return None
+        if (
+            is_link
+            and self.is_delivered is not None
+            and leads_out(path, top)
+            and self.is_delivered(top / name)
+        ):
+            return None  # A link within the folder is a program's, even in the place of a delivery.
+        found, why = _examine(path, name, top, matches=matches, is_link=is_link)
+        if why is not None:
+            self.skip(name, why)
+        if found is None:
+            return None
+        if not found.st_size and KINDS[share.kind].has_games:
+            if self.odd is not None:
+                self.odd.empty[name] = None
+            return None
+        if self.odd is not None and is_link:
+            self.odd.aliases.update(_alias(share, self._selection, top, name))
+        signature = Signature.of(found)
+        self._note_rename(name, signature, changed)
+        return with_journal(signature, path) if has_journal or is_link else signature
+
+    def _note_rename(self, name: str, signature: Signature, changed: int | None) -> None:
+        if signature.ctime <= signature.mtime:
+            # The file's last change was a write. Forget the rename, so a later chmod is not taken for one.
+            self.renamed.pop(name, None)
+        elif not KINDS[self.share.kind].has_games:  # Games do not wait until they are finished.
+            with suppress(OSError):
+                changed = (self.top / name).parent.stat().st_mtime_ns if changed is None else changed
+                if abs(signature.ctime - changed) < CLOCK_TICK_NS:
+                    self.renamed[name] = signature.inode
+
+    def note_lone_wal(self, name: str) -> None:
+        """Note the WAL of a selected database that does not exist, unless that WAL is empty."""
+        selection = self._selection
+        if (
+            self.odd is None
+            or not selection.matches(name)
+            or any(map(selection.ignores, (name, f"{name}-wal")))
+        ):
+            return
+        with suppress(OSError):
+            wal = (self.top / f"{name}-wal").stat()
+            if wal.st_size and stat.S_ISREG(wal.st_mode):
+                self.odd.lone_wals[name] = Signature.of(wal)
 
 
 def _alias(share: ShareFolder, selection: Selection, top: Path, link: str) -> Iterator[tuple[str, str]]:
@@ -158,35 +223,24 @@ def _alias(share: ShareFolder, selection: Selection, top: Path, link: str) -> It
         yield link, target
 
 
-def _lone_wals(selection: Selection, top: Path, missing: Iterable[str]) -> Iterator[tuple[str, Signature]]:
-    for name in sorted(missing):
-        with suppress(OSError):
-            wal = Signature.of((top / f"{name}-wal").stat())
-            if (
-                wal.size
-                and selection.matches(name)
-                and not any(map(selection.ignores, (name, f"{name}-wal")))
-            ):
-                yield name, wal
-
-
-def _leads_out(entry: "os.DirEntry[str]", top: Path) -> bool:
-    return entry.is_symlink() and not Path(os.path.realpath(entry)).is_relative_to(top)
+def leads_out(link: str, top: Path) -> bool:
+    """Return whether a symlink leads out of a folder, whose path is resolved. Blocks."""
+    return not f"{os.path.realpath(link)}/".startswith(f"{top}/".replace("//", "/"))
 
 
 def _examine(
-    entry: "os.DirEntry[str]", name: str, top: Path, matches: bool
+    path: str, name: str, top: Path, *, matches: bool, is_link: bool
 ) -> tuple[os.stat_result | None, str | None]:
     """Return (stat, None) for a publishable file, (None, reason) to skip it, or (None, None) to ignore it."""
     try:
-        found = entry.stat()
+        found = os.stat(path)  # noqa: PTH116  A scan may have 200,000 files.
         is_folder = stat.S_ISDIR(found.st_mode)
         if not is_folder and not (matches and stat.S_ISREG(found.st_mode)):
             return None, None
-        if entry.is_symlink() and not Path(entry.path).resolve(strict=True).is_relative_to(top):
+        if is_link and not Path(path).resolve(strict=True).is_relative_to(top):
             return None, "it is a link that leads out of the shared folder"
     except FileNotFoundError:
-        return None, "it is a broken symlink" if matches and entry.is_symlink() else None
+        return None, "it is a broken symlink" if matches and is_link else None
     except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
         return None, f"it cannot be read: {reason(error)}" if matches else None
     if is_folder:
@@ -211,11 +265,3 @@ def selected_among(share: ShareFolder, skipped: Iterable[str]) -> list[str]:
         for name in skipped
         if name[-1:] in ("", "/") or not os.path.isdir(share.folder / name) or hides_files(name)  # noqa: PTH112
     ]
-
-
-def _with_journal(database: Signature, path: str) -> Signature:
-    real = os.path.realpath(path)  # Journals are next to the real file, not next to a symlink to it.
-    for suffix in _JOURNALS:
-        with suppress(OSError):
-            return database.with_wal(Signature.of(Path(f"{real}{suffix}").stat()))
-    return database

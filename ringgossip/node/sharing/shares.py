@@ -29,9 +29,12 @@ from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.sharing.backlog import FIRST_PASSES
 from ringgossip.node.sharing.dropped import DroppedFolders
 from ringgossip.node.sharing.fetching import FetchedFolder
+from ringgossip.node.sharing.folder_events import WatchBudget
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.scans import needs_whole_scans
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
+from ringgossip.node.sharing.tree import Tree
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
@@ -56,6 +59,8 @@ class Shares:
         self._names: dict[ShareFolder, SharedNames] = {}
         self._entries: dict[ShareFolder, Settling] = {}
         self._folders: dict[ShareFolder, SharedFolder] = {}
+        self._trees: dict[Path, tuple[Tree, Workers]] = {}  # each with the thread that scans it
+        self._watches = WatchBudget()
         self._committed: list[CommittedFolder] = []
         self._unattended: list[Path] = []
 
@@ -151,8 +156,9 @@ class Shares:
                 (self._start_commits if share.commits else self._start)(share, nursery)
             nursery.start_soon(self._watch_unattended)
             if shares:
+                listings = {folder: tree.listing for folder, (tree, _) in self._trees.items()}
                 nursery.start_soon(
-                    warn_of_unshared, shares, self._engine.pools.folders, self._deliveries.knows
+                    warn_of_unshared, shares, self._engine.pools.folders, self._deliveries.knows, listings
                 )
 
     async def _watch_unattended(self) -> None:
@@ -175,11 +181,16 @@ class Shares:
     def _start(self, share: ShareFolder, nursery: trio.Nursery) -> None:
         engine, keep_running = self._engine, self._engine.faults.keep_running
         names = self._names[share] = SharedNames(share, engine, self._publisher)
-        scanners, readers, tiny = engine.pools.for_folder(FIRST_PASSES if KINDS[share.kind].has_games else 0)
+        scanners, readers, tiny = engine.pools.for_folder(
+            0 if share.mirror and not KINDS[share.kind].has_games else FIRST_PASSES
+        )
         publish_tiny, sidecars = partial(self._publish, tiny, hold=share.hold), None
         if share.sidecars or share.mirrors_models:
             sidecars = Sidecars(share, engine, publish_tiny, scanners, self.skipped, self._deliveries.knows)
             nursery.start_soon(keep_running, f"sidecars in {share.folder}", sidecars.run)
+        tree = None
+        if not needs_whole_scans(share, engine.config.share):
+            tree, scanners = self._tree_of(share.folder, scanners, nursery)
         folder = self._folders[share] = SharedFolder(
             share,
             publish=partial(self._publish, readers, hold=share.hold),
@@ -194,12 +205,22 @@ class Shares:
             deliveries=self._deliveries,
             sidecars=sidecars,
             others=self._entries.values(),
+            tree=tree,
         )
         self._entries[share] = folder.settling
         nursery.start_soon(keep_running, f"shared folder {share.folder}", folder.run)
         if share.fetch:
             fetched = FetchedFolder(share, engine.config.ssh, scanners, self.skipped)
             nursery.start_soon(keep_running, f"fetching {share.fetch}", fetched.run)
+
+    def _tree_of(self, folder: Path, thread: Workers, nursery: trio.Nursery) -> tuple[Tree, Workers]:
+        """Return the tree of a folder and its thread, which is that of the folder's first entry."""
+        if folder not in self._trees:
+            tree = Tree(folder, self._watches)
+            tree.events.open(folder)
+            nursery.start_soon(tree.events.run)
+            self._trees[folder] = tree, thread
+        return self._trees[folder]
 
     async def _publish(self, readers: Workers, batch: Sequence[Publication], hold: bool) -> list[Outcome]:
         self._engine.require_open()

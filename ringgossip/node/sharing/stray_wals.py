@@ -55,6 +55,7 @@ class StrayWals:
     def __init__(self) -> None:
         self._pairs: dict[int, _Pair] = {}  # by the database's inode
         self.by_name: dict[str, HeldWal] = {}  # the WALs that are newer than their databases
+        self.names: list[str] = []  # of all these databases. A write to a stray WAL has no event of theirs.
 
     def renamed(self, main: Held, wal: HeldWal, before: Signature) -> None:
         """Note the rename of a database, which the scan before had found as `before`. Blocks."""
@@ -64,7 +65,7 @@ class StrayWals:
 
     def scanned(self, top: Path, found: dict[str, Signature]) -> None:
         """Add each stray WAL to the signature of its database in `found`. Blocks."""
-        by_name = {}
+        by_name, names = {}, []
         for inode, pair in list(self._pairs.items()):
             path = pair.main.location()
             if path is None or not path.is_relative_to(top) or not _is_stray(pair, path):
@@ -72,6 +73,7 @@ class StrayWals:
                 continue
             pair.main_mtime = pair.main.state().mtime
             name = str(path.relative_to(top))
+            names.append(name)
             if name in found and _is_ahead(pair.wal, pair.main):
                 found[name] = found[name].with_wal(pair.wal.state())
                 by_name[name] = pair.wal
@@ -81,7 +83,7 @@ class StrayWals:
                 "from that file; next time, close the database first",
                 top / name,
             )
-        self.by_name = by_name
+        self.by_name, self.names = by_name, names
 
     def close(self) -> None:
         """Release all files."""

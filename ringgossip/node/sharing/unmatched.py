@@ -3,8 +3,9 @@
 A typo in a pattern would otherwise be noticed only after the machine is gone.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from itertools import filterfalse
 from pathlib import Path
 
 import trio
@@ -13,21 +14,26 @@ from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.filters import fits
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.sharing.scanning import scan_folder
+from ringgossip.node.sharing.listing import MAX_UNMATCHED, Listing
+from ringgossip.node.sharing.scanning import Findings, scan_folder, selection_of
 from ringgossip.storage.files.disk import Signature
 
 _UNSHARED_INTERVAL = 60.0
-_MAX_UNSHARED = 1000  # a scan stops counting at this many files
+_FIRST_DELAY = 2.0  # for the first listing
 
 
 class Unshared:
     """Finds the files in one folder that fit none of its `share:` rules.
 
-    The folder is scanned once a minute. Files that are unchanged between two scans are counted, and a new
+    The folder is scanned once a minute, unless a kept `listing` names the candidates. Files that are
+    unchanged between two scans are counted, and a new
     warning is logged each time their number has doubled.
     """
 
-    def __init__(self, shares: list[ShareFolder], is_delivered: Callable[[Path], bool]) -> None:
+    def __init__(
+        self, shares: list[ShareFolder], is_delivered: Callable[[Path], bool], listing: Listing | None
+    ) -> None:
+        self._listing = listing
         self._is_delivered = is_delivered
         self._shares = shares
         self._before: dict[str, Signature] = {}
@@ -40,7 +46,7 @@ class Unshared:
         found: dict[str, Signature] = {}
         top = everything.folder.resolve()
         sidecars = tuple(suffix for share in self._shares for suffix in share.sidecars)
-        for name, signature in scan_folder(everything):
+        for name, signature in self._files(everything):
             last = name.rpartition("/")[2]
             marks = (
                 last.startswith(".")
@@ -49,7 +55,7 @@ class Unshared:
             )
             if not marks and not any(fits(name, share.match) for share in self._shares):
                 found[name] = signature
-                if len(found) >= _MAX_UNSHARED:
+                if len(found) >= MAX_UNMATCHED:
                     break
         still = [name for name, signature in found.items() if self._before.get(name) == signature]
         self._before = found
@@ -64,9 +70,20 @@ class Unshared:
             f"for example {min(still)}"
         )
 
+    def _files(self, everything: ShareFolder) -> Iterator[tuple[str, Signature]]:
+        if self._listing is None:
+            yield from scan_folder(everything)
+            return
+        findings = Findings(share=everything, top=self._listing.top, is_delivered=None, renamed={}, odd=None)
+        for name in filterfalse(selection_of(everything).ignores_any, self._listing.unmatched.copy()):
+            if (signature := findings.examine(name, is_link=False, has_journal=False)) is not None:
+                yield name, signature
+
 
 def by_folder(
-    shares: Iterable[ShareFolder], is_delivered: Callable[[Path], bool] = lambda _: False
+    shares: Iterable[ShareFolder],
+    is_delivered: Callable[[Path], bool] = lambda _: False,
+    listings: Mapping[Path, Listing] = {},
 ) -> list[Unshared]:
     """Group `shares` by folder, and return one `Unshared` per folder."""
     folders: dict[Path, list[ShareFolder]] = {}
@@ -74,14 +91,18 @@ def by_folder(
         folders.setdefault(share.folder, []).append(share)
     for folder in [folder for folder, rules in folders.items() if any(rule.folders for rule in rules)]:
         del folders[folder]  # Other files are expected next to folder artifacts.
-    return [Unshared(rules, is_delivered) for rules in folders.values()]
+    return [Unshared(rules, is_delivered, listings.get(folder)) for folder, rules in folders.items()]
 
 
 async def warn_of_unshared(
-    shares: Iterable[ShareFolder], workers: Workers, is_delivered: Callable[[Path], bool]
+    shares: Iterable[ShareFolder],
+    workers: Workers,
+    is_delivered: Callable[[Path], bool],
+    listings: Mapping[Path, Listing],
 ) -> None:
     """Periodically log a warning about files that fit no `match:`."""
-    folders = by_folder(shares, is_delivered)
+    folders = by_folder(shares, is_delivered, listings)
+    await trio.sleep(_FIRST_DELAY)
     while True:
         for folder in folders:
             try:

@@ -1,10 +1,10 @@
 """Publish the finished files in a shared folder, once per distinct content.
 
-A thread scans the folder twice a second (`scanner.py`), and when a model is saved (`save_events.py`). Each
-scan shows which files are finished (`folders/sharing/`). They queue up (`backlog.py`) and go to the
-publisher (`attempts.py`). Matching files that cannot be published are logged (`skipped.py`).
+A thread scans the folder (`scans.py`) twice a second, and when a model is saved. Each scan shows which files
+are finished (`folders/sharing/`). They queue up (`backlog.py`) and go to the publisher (`attempts.py`).
+Matching files that cannot be published are logged (`skipped.py`).
 
-A folder of games in which nothing waits is scanned when it changes (`game_events.py`), and otherwise rarely.
+While no file waits, and events report all changes, the next scan waits for one of them.
 """
 
 import math
@@ -12,12 +12,13 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from functools import partial
-from itertools import islice
+from heapq import nsmallest
+from itertools import chain, islice
 from pathlib import Path
 
 import trio
 
-from ringgossip._base import clock
+from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
@@ -41,21 +42,18 @@ from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import Backlog
 from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.forms import DATABASES
-from ringgossip.node.sharing.game_events import GameEvents
 from ringgossip.node.sharing.names import SharedNames
-from ringgossip.node.sharing.save_events import SaveEvents
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
+from ringgossip.node.sharing.scans import PartialScans, Scan, WholeScans
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
+from ringgossip.node.sharing.tree import Tree
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 POLL_INTERVAL = 0.5
-IDLE_POLL_INTERVAL = 5.0
 # A program often checkpoints right after its commit. A snapshot in between would be followed by an equal one.
 _EVENT_DELAY = 0.15
-# Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
-_MAX_SCAN_DUTY = 0.1
 _FLUSH_POLL = 0.05
 
 
@@ -77,6 +75,7 @@ class SharedFolder:
         deliveries: Deliveries | None = None,
         sidecars: Sidecars | None = None,
         others: Iterable[Settling] = (),
+        tree: Tree | None = None,
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
@@ -84,7 +83,8 @@ class SharedFolder:
         credentials of this node were revoked), what they published is void and the folder is rescanned as at
         startup. `publish_tiny` publishes tiny files, so that they never wait behind large ones. What
         `deliveries` put into the folder is not published, and `sidecars` is notified of each published file.
-        The targets of `after:` are found by the `others` that share the same folder.
+        The targets of `after:` are found by the `others` that share the same folder. With a `tree`, scans
+        are partial, and `workers` must be the one thread that all its entries use.
         """
         self.share = share
         self.scanner = Scanner(share, deliveries, sidecars)
@@ -119,101 +119,108 @@ class SharedFolder:
         self.scanner.folders.links = {} if names is None else names.records.links()
         self._completion.restore(self.scanner.folders.stay_whole)
         self._skipped = skipped or Skipped()
-        self._complained = False
         self._unreadable: list[str] = []  # what the last scan found, but had to skip
         self._scan_now = trio.Event()
         self._scanned = trio.Event()
-        self._events = SaveEvents(share, self._may_end_save if share.sends_saves else is_candidate)
-        self._game_events = GameEvents()
+        self._changed = trio.Event()
+        self._scans = (
+            WholeScans(self.attempts, self.departures)
+            if tree is None
+            else PartialScans(self.attempts, self.departures, tree, self._wake)
+        )
+        self._scans.events.listeners.append(self._on_event)
+        self._sweep = self._demanded_sweep = 0  # see `Scan.sweep`
         self._has_new_save = False  # since the last scan began
         self._pause = trio.CancelScope()
         self._rested_at = -math.inf  # Until then, a save starts no scan.
-        self._scan_seconds = 0.0  # of the last scan
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
-        with closing(self.departures), closing(self._game_events):
-            await self._run()
+        with closing(self.departures):
+            async with trio.open_nursery() as nursery:
+                self._scans.start(nursery)
+                await self._run(nursery)
 
-    async def _run(self) -> None:
-        ended, first, settling, folder = self._ended(), True, self.settling, self.share.folder
-        async with trio.open_nursery() as nursery:
-            backlog = Backlog(settling, nursery, self.attempts.publish)
-            if self.share.finishes_early:
-                await nursery.start(self._events.run, self._on_save)
-            poll_at = -math.inf
-            while True:
-                started = trio.current_time()
-                is_extra = started < poll_at and not self._scan_now.is_set()
-                follows_save = self._has_new_save
-                self._has_new_save = False
-                self._scan_now = trio.Event()
-                self._game_events.clear()
-                try:
-                    found, skipped = await self._workers.call(self._scan)
-                except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
-                    self._complained = True
-                    found, skipped = {}, {"": f"{UNREADABLE_FOLDER}: {reason(error)}"}
-                    # A folder that has vanished may have been renamed, with its program still writing to it.
-                    self._unreadable = [] if first and isinstance(error, FileNotFoundError) else [""]
-                else:
-                    self._complained, self._unreadable = False, list(skipped)
-                cooldown = self._scan_seconds / _MAX_SCAN_DUTY
-                self._leave_out_aliases(found)
-                await self.departures.publish()
-                now = trio.current_time()
-                if self._ended() != ended:
-                    ended, first = self._ended(), True
-                    settling.forget_idle()
-                if first and not self._complained:
-                    first = False
-                    await self._first_scan(found, now)
-                if self._names is not None and KINDS[self.share.kind].has_games:
-                    await self._names.renamed_games.scanned(found, settling, self._workers, nursery)
-                absent = [] if self._names is None else self._names.absences.absent(settling, found)
-                settling.unfinished = self._unfinished(found) | self._split_misjudged()
-                backlog.add(self._batches(settling.finished(found, now, is_extra=is_extra), now))
-                settling.scanned_at = started
-                if self.share.after:
-                    note_targets(settling, self.attempts.entries)
-                if self._names is not None:
-                    self._names.scanned(settling, nursery)
-                skipped.update(self._with_remedies(settling.skipped(MAX_SKIPPED)))
-                skipped.update(self._truncated() | self._lone_wals())
-                self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
-                unfinished = self._with_remedies(settling.unfinished)
-                left_out = islice((unfinished | self.scanner.left_out).items(), MAX_LISTED)
-                self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
-                if self._names is not None and not self._complained:
-                    await self._names.follow_deletions(settling, absent, self._workers, self.saves)
-                self._scanned.set()
-                self._scanned = trio.Event()
-                if not is_extra:
-                    poll_at = trio.current_time() + max(self._poll_interval(now), cooldown)
-                if self._is_idle():
-                    poll_at = max(poll_at, await self._await_change())
-                await self._await_next_scan(poll_at, now, cooldown, follows_save=follows_save)
+    async def _run(self, nursery: trio.Nursery) -> None:
+        ended, is_first, poll_at = self._ended(), True, -math.inf
+        is_far_ahead = (lambda: False) if self._names is None else self._names.records.is_far_ahead
+        backlog = Backlog(self.settling, nursery, self.attempts.publish, is_far_ahead)
+        while True:
+            started = trio.current_time()
+            is_extra = started < poll_at and not self._scan_now.is_set()
+            follows_save, self._has_new_save = self._has_new_save, False
+            self._scan_now = trio.Event()
+            is_void, ended = self._ended() != ended, self._ended()
+            scan = await self._scan(is_first=is_first or is_void)
+            now = trio.current_time()
+            if is_void:
+                is_first = True
+                self.settling.forget_idle()
+            if is_first and scan.error is None:
+                is_first = False
+                await self._first_scan(scan.found, now)
+            absent = await self._queue_finished(scan, backlog, nursery, now, is_extra=is_extra)
+            self.settling.scanned_at, self._sweep = started, scan.sweep
+            await self._follow_up(scan, absent, nursery)
+            self._scanned.set()
+            self._scanned = trio.Event()
+            if not is_extra:
+                poll_at = trio.current_time() + max(self._poll_interval(scan, now), scan.cooldown)
+            if self._sweep < self._demanded_sweep:
+                continue
+            if scan.error is None and self._is_idle():
+                poll_at = max(poll_at, await self._await_change())
+            await self._await_next_scan(poll_at, now, scan.cooldown, follows_save=follows_save)
 
-    def _scan(self) -> tuple[dict[str, Signature], dict[str, str]]:
-        """Blocks. It times itself, or a busy event loop would pause the scans for ten times as long."""
-        began = clock.monotonic()
-        found: dict[str, Signature] = {}
-        try:
-            self._events.watch(self.share.folder, self.scanner.active_folders)
-            found, skipped = self.scanner.scan(self.settling.seen)
-            if KINDS[self.share.kind].has_games and not self.share.mirror:
-                self._game_events.watch(self.scanner.top, self.scanner.odd.folders)
-            return found, skipped
-        finally:  # The whole folder may have been moved.
-            if KINDS[self.share.kind].has_games and not self.share.as_:
-                self.departures.scanned(found)
-            self._scan_seconds = clock.monotonic() - began
+    async def _scan(self, *, is_first: bool) -> Scan:
+        """Scan the folder, and publish the last games of the files that have left it."""
+        scan = await self._scans.scan(is_first=is_first)
+        self._unreadable = list(scan.skipped)
+        if scan.error is not None:
+            scan.skipped = {"": f"{UNREADABLE_FOLDER}: {reason(scan.error)}"}
+            # A folder that has vanished may have been renamed, with its program still writing to it.
+            self._unreadable = [] if is_first and isinstance(scan.error, FileNotFoundError) else [""]
+        self._leave_out_aliases(scan)
+        await self.departures.publish()
+        return scan
 
-    def _leave_out_aliases(self, found: dict[str, Signature]) -> None:
+    async def _queue_finished(
+        self, scan: Scan, backlog: Backlog, nursery: trio.Nursery, now: float, *, is_extra: bool
+    ) -> list[str]:
+        """Hand a scan's finished files to the backlog; return the listed names that the scan lacks."""
+        settling, names, found = self.settling, self._names, scan.found
+        if names is not None and KINDS[self.share.kind].has_games:
+            gone = [name for name in settling.seen if name not in found] if scan.gone is None else scan.gone
+            await names.renamed_games.scanned(found, gone, settling, self._workers, nursery)
+        backlog.take_back(found, scan.gone or ())
+        absent = [] if names is None else names.absences.absent(settling, found, scan.gone)
+        settling.unfinished = self._unfinished(found) | self._split_misjudged()
+        backlog.add(self._batches(settling.finished(found, now, gone=scan.gone, is_extra=is_extra), now))
+        return absent
+
+    async def _follow_up(self, scan: Scan, absent: list[str], nursery: trio.Nursery) -> None:
+        """Deal with pointers, renames and deletions, and report the files that are not published."""
+        settling, folder = self.settling, self.share.folder
+        if self.share.after:
+            note_targets(settling, self.attempts.entries)
+        if self._names is not None:
+            self._names.scanned(settling, nursery)
+        skipped = dict(nsmallest(MAX_SKIPPED, scan.skipped.items()))
+        skipped |= self._with_remedies(settling.skipped(MAX_SKIPPED)) | self._truncated() | self._lone_wals()
+        self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
+        unfinished = self._with_remedies(settling.unfinished)
+        left_out = islice(chain(unfinished.items(), self.scanner.left_out.items()), MAX_LISTED)
+        self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
+        if self._names is not None and scan.error is None:
+            await self._names.follow_deletions(settling, absent, self._workers, self.saves)
+
+    def _leave_out_aliases(self, scan: Scan) -> None:
         """A link such as `latest.db` would double games. One that is listed may have readers, so it stays."""
         for link, target in self.scanner.odd.aliases.items():
             if self._names is None or self._names.records.listed(link) is None:
-                found.pop(link, None)
+                scan.found.pop(link, None)
+                if scan.gone is not None:
+                    scan.gone.append(link)
                 self.scanner.left_out[link] = f"it is a link to {target}, which travels under that name"
 
     def _with_remedies(self, reasons: Mapping[str, str]) -> dict[str, str]:
@@ -240,40 +247,32 @@ class SharedFolder:
         """Return name -> reason for the published databases that are empty now. Logs are rotated that way."""
         if self._names is None:
             return {}
-        records = filter(None, map(self._names.records.listed, self.scanner.odd.empty[:MAX_SKIPPED]))
+        records = filter(
+            None, map(self._names.records.listed, islice(reversed(self.scanner.odd.empty), MAX_SKIPPED))
+        )
         return {
             record.name: f"it is empty now, unlike version {record.sequence}, which stays"
             for record in records
             if not record.is_jsonl and not record.life.renamed
         }
 
-    def _poll_interval(self, now: float) -> float:
+    def _poll_interval(self, scan: Scan, now: float) -> float:
         """Rescan as soon as a database's next snapshot is allowed."""
-        due = [pacer.due - now for pacer in self.settling.pacers.values() if pacer.due > now]
+        pacers = filter(None, map(self.settling.pacers.get, scan.found))
+        due = [pacer.due - now for pacer in pacers if pacer.due > now]
         return min([POLL_INTERVAL, *due])
 
     def _is_idle(self) -> bool:
         """Return whether the next scan would have nothing to do, unless an event comes first."""
-        if not self._game_events.is_complete or any(self.settling.changes()):
+        if self._scan_now.is_set() or not self._scans.idle_seconds() or self.settling.needs_scans:
             return False
-        if any(
-            entry.share.after and entry.share.folder == self.share.folder for entry in self.attempts.entries
-        ):
-            return False  # A pointer waits for the scans of all entries of its folder.
         return self._names is None or not self._names.renamed_games.needs_scans
 
     async def _await_change(self) -> float:
         """Wait for an event, a flush or the slow poll; return when the scan may begin."""
-        async with trio.open_nursery() as nursery:
-
-            async def await_flush() -> None:
-                with trio.move_on_after(IDLE_POLL_INTERVAL):
-                    await self._scan_now.wait()
-                nursery.cancel_scope.cancel()
-
-            nursery.start_soon(await_flush)
-            await self._game_events.changed()
-            nursery.cancel_scope.cancel()
+        self._changed = trio.Event()
+        with trio.move_on_after(self._scans.idle_seconds()):
+            await self._changed.wait()
             return trio.current_time() + _EVENT_DELAY
         return trio.current_time()
 
@@ -286,12 +285,32 @@ class SharedFolder:
         with trio.move_on_at(self._rested_at if is_due else poll_at) as self._pause:
             await self._scan_now.wait()
 
-    def _may_end_save(self, name: str) -> bool:
-        return name not in self.settling.logs and not name.endswith((*DATABASES, *JOURNAL_SUFFIXES))
+    def _wake(self) -> None:
+        self._changed.set()
 
-    def _on_save(self) -> None:
-        self._has_new_save = True
-        self._pause.deadline = min(self._pause.deadline, self._rested_at)
+    def _scan_at_once(self) -> None:
+        self._scan_now.set()
+        self._wake()
+
+    def _scan_afresh(self) -> int:
+        """Start a scan that trusts no event; it is complete when `_sweep` reaches the result."""
+        self._demanded_sweep = self._scans.demand_sweep()
+        self._scan_at_once()
+        return self._demanded_sweep
+
+    def _on_event(self, name: str, is_save: bool) -> None:
+        self._wake()
+        if is_save and self.share.finishes_early and self._may_end_save(name):
+            self._has_new_save = True
+            self._pause.deadline = min(self._pause.deadline, self._rested_at)
+
+    def _may_end_save(self, name: str) -> bool:
+        selection = self.scanner.selection
+        if not selection.matches(name) or selection.ignores(name):
+            return False
+        if not self.share.sends_saves:
+            return is_candidate(name)
+        return name not in self.settling.logs and not name.endswith((*DATABASES, *JOURNAL_SUFFIXES))
 
     def _batches(self, ready: list[str], now: float) -> list[Batch]:
         if self.saves is None:
@@ -334,27 +353,34 @@ class SharedFolder:
     async def flush(self, deadline: float) -> list[Path]:
         """Publish what the folder holds now; return the paths that are still unpublished at `deadline`.
 
+        The changes that are known go first, while the rest of the folder is checked. If that check does not
+        end in time, the result includes the folder itself.
+
         Databases skip their pacing. Other files keep their settle time, because a torn file must never
         become the newest version. Files that appear later are not waited for. Nor are refused and unreadable
         ones, but those are returned, because they would be lost with the machine.
         """
         began = self.settling.flushed_at = trio.current_time()
-        self._scan_now.set()
+        sweep = self._scan_afresh()
         pending: list[str] | None = None
         with trio.move_on_at(deadline):
-            while self.settling.scanned_at < began:
+            while self.settling.scanned_at < began or self._sweep < sweep:
                 await trio.sleep(_FLUSH_POLL)
             unreadable = await self._workers.call(partial(selected_among, self.share, self._unreadable))
-            pending = self.settling.unpublished(self.settling.seen, began)
+            pending = self.settling.unpublished(self.settling.open_names(), began)
             while self.settling.can_finish(pending, deadline):
                 await trio.sleep(_FLUSH_POLL)
                 pending = self.settling.unpublished(pending, began)
             if self._sidecars is not None:
                 await self._sidecars.flush()
             if self._names is not None:
-                await self._names.renamed_games.flush(lambda: self._scan_now.set())
+                await self._names.renamed_games.flush(self._scan_at_once)
         if pending is None:
-            return [self.share.folder]
+            log.warning(
+                "the last scan of %s did not finish: it may have unnoticed changes", self.share.folder
+            )
+            known = self.settling.unpublished(self.settling.open_names(), began)
+            return [self.share.folder / name for name in ("", *known)]
         refused = (name for name in self.settling.refused if not self._is_of_another_kind(name))
         names = {*self.settling.unpublished(pending, began), *refused, *unreadable}
         if self._names is not None:
@@ -413,16 +439,18 @@ class SharedFolder:
         await self.flush(deadline)
 
     async def next_scan(self) -> None:
-        """Start a scan, and wait until it is processed."""
+        """Scan the whole folder afresh, and wait until that is processed."""
         began = trio.current_time()
-        self._scan_now.set()
+        sweep = self._scan_afresh()
         await self._scanned.wait()
-        while self.settling.scanned_at <= began:
+        while self.settling.scanned_at <= began or self._sweep < sweep:
             await self._scanned.wait()
 
     async def _first_scan(self, found: Mapping[str, Signature], now: float) -> None:
         """Note which files existed at startup, and which of them are already published."""
-        if self._names is not None and not KINDS[self.share.kind].has_games:
+        if self._names is not None and KINDS[self.share.kind].has_games:
+            await self._names.first_scan_of_games(self.settling, found, now)
+        elif self._names is not None:
             done = await self._names.first_scan(self.settling, found, now)
             if self._sidecars is not None:
                 self._sidecars.unchanged(done)

@@ -35,7 +35,15 @@ def open_instance() -> int:
     return _checked(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
 
 
-def add_watch(fd: int, path: Path, mask: int) -> int:
+def max_user_watches() -> int:
+    """Return how many watches all programs of our user may have together."""
+    try:
+        return int(Path("/proc/sys/fs/inotify/max_user_watches").read_text())
+    except (OSError, ValueError):
+        return 8192  # the kernel's lowest default
+
+
+def add_watch(fd: int, path: Path | str, mask: int) -> int:
     """Return the watch descriptor of a path, which is the same for each call. Raises `OSError`."""
     return _checked(_libc.inotify_add_watch(fd, os.fsencode(path), mask))
 

@@ -8,15 +8,17 @@ Source: SQLite's file format, sections 1.3, 3 and 4; "How To Corrupt An SQLite D
 
 import contextlib
 import os
+import stat
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from ringgossip.storage.files.disk import remove
+from ringgossip.storage.files.disk import Signature, remove
 from ringgossip.storage.files.openers import is_sole_opener
 
 HEADER_BYTES: Final = 100
 JOURNAL_SUFFIXES: Final = ("-wal", "-shm", "-journal")
+JOURNALS: Final = ("-wal", "-journal")  # A commit ends with a change to one of these.
 _NEWEST_MINOR: Final = 80  # highest minor version of SQLite 3 to try; far ahead of today's
 MAGIC: Final = b"SQLite format 3\0"
 # The header bytes that a change of journal mode rewrites: the read and write format versions, the change
@@ -93,6 +95,22 @@ def provide_wal_files(database: Path) -> None:
 def journals_of(database: Path) -> list[Path]:
     """Return the paths at which SQLite puts files beside a database."""
     return [Path(f"{database}{suffix}") for suffix in JOURNAL_SUFFIXES]
+
+
+def journal_state(database: str) -> Signature | None:
+    """Return the signature of the journal whose change ends a commit; None if there is none."""
+    real = os.path.realpath(database)  # Journals are next to the real file, not next to a symlink to it.
+    for suffix in JOURNALS:
+        with contextlib.suppress(OSError):
+            if stat.S_ISREG((found := Path(f"{real}{suffix}").stat()).st_mode):
+                return Signature.of(found)
+    return None
+
+
+def with_journal(database: Signature, path: str) -> Signature:
+    """Return one signature for a database and its journal, if it has one."""
+    journal = journal_state(path)
+    return database if journal is None else database.with_wal(journal)
 
 
 def are_unused(journals: Iterable[Path]) -> bool:

@@ -5,10 +5,11 @@ Manifest queries are in `manifests.py`. All functions are run by `Index`, and ta
 
 import json
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from ringgossip._base.signature import FINE_TICK
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record, unpack_record
@@ -69,6 +70,10 @@ LATER: Final = (
     # A few games of the database that we last published under each name (`snapshots/samples.py`).
     """CREATE TABLE IF NOT EXISTS samples(
     kind TEXT, name TEXT, root BLOB, sample BLOB, PRIMARY KEY(kind, name))""",
+    # What `stat` showed of a database and its journal when it had the fingerprint that `sources` stores. A
+    # release without this table changes only that fingerprint, which voids the row.
+    """CREATE TABLE IF NOT EXISTS source_states(
+    kind TEXT, path TEXT, signature BLOB, state BLOB, PRIMARY KEY(kind, path))""",
     # The archived rows of `records` (`archive.py`). The triggers remove an entry whose record is replaced or
     # deleted. They are part of the file, so they also run under releases that do not know this table.
     """CREATE TABLE IF NOT EXISTS archive(
@@ -437,6 +442,29 @@ def published_sources(database: sqlite3.Connection, kind: str, folder: str) -> d
     return {
         name: PublishedFile(Signature.unpack(signature), bytes(root), json.loads(found)[0])
         for name, signature, root, found in database.execute(query, (kind, folder))
+    }
+
+
+def put_source_state(
+    database: sqlite3.Connection, kind: str, path: str, fingerprint: bytes, state: Signature
+) -> None:
+    database.execute(
+        "INSERT OR REPLACE INTO source_states VALUES(?, ?, ?, ?)", (kind, path, fingerprint, state.pack())
+    )
+
+
+def unchanged_games(
+    database: sqlite3.Connection, kind: str, folder: str, found: Mapping[str, Signature]
+) -> dict[str, PublishedFile]:
+    """Like `published_sources`, for the `found` files that are unchanged. Coarse times cannot show that."""
+    query = """SELECT name, coalesce(state, signature), root, found
+               FROM publications JOIN sources USING (kind, path)
+               LEFT JOIN source_states USING (kind, path, signature)
+               WHERE kind = ? AND path = ? || '/' || name"""
+    return {
+        name: PublishedFile(found[name], bytes(root), json.loads(facts)[0])
+        for name, state, root, facts in database.execute(query, (kind, folder))
+        if name in found and found[name].pack() == state and found[name].tick == FINE_TICK
     }
 
 

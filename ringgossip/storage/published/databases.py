@@ -6,11 +6,12 @@ Only the snapshot helper opens a live database, and the snapshot is what gets sh
 import contextlib
 from functools import partial
 from pathlib import Path
-from time import time
+from time import time, time_ns
 
 import msgspec
 
 from ringgossip._base.log import log
+from ringgossip._base.signature import Signature
 from ringgossip.content.kinds import Inspection, inspect_source
 from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.record import (
@@ -21,6 +22,7 @@ from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading
 from ringgossip.kinds import Kind
 from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.sqlite_files import journal_state
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.opening import locate_inside, unreadable
@@ -60,6 +62,8 @@ class DatabaseReader:
             raise PassNotDue(f"{path} is not followed")  # before an old file is given up for recycling
         location = locate_inside(inside, path)
         readable = Path(reading.moved_to or path)
+        is_plain = rules.has_games and not (reading.moved_to or reading.stray_wal)
+        state = _settled_state(path) if is_plain else None
         fingerprint = self._live.helper.fingerprint(readable)
         known = None if reading.stray_wal else self._rows.known(rules, path, fingerprint)
         last = self._holdings.index.read(partial(tables.last_published, kind=rules.name, name=name))
@@ -69,6 +73,7 @@ class DatabaseReader:
             place = self._unsigned.held(known.root, path, None)
             if place is not None:
                 self._live.open_source(place)
+                self._rows.remember_state(rules, path, fingerprint, state)
                 if rules.live and not reading.moved_to:
                     self._resume_following(path, place, fingerprint)
                 return SourceRead(place, known, Evidence.SNAPSHOT, known=True)
@@ -107,6 +112,7 @@ class DatabaseReader:
         taken = snapshot.taken
         inspection = taken.inspection() if rules.has_games else inspection
         row = self._rows.remember(rules, path, taken.source_signature, place, inspection)
+        self._rows.remember_state(rules, path, taken.source_signature, state)
         begun_again = taken.begun_again and last is not None and last.root != place.root
         read = SourceRead(
             place,
@@ -164,6 +170,16 @@ class DatabaseReader:
                     self._holdings.index.call(partial(tables.put_sample, record=record, sample=sample.pack()))
                     return sample.pack()
         return stored
+
+
+def _settled_state(path: Path) -> Signature | None:
+    """Return the signature that a scan finds for a database, if any later commit is certain to change it."""
+    with contextlib.suppress(OSError):
+        now = time_ns()
+        main, journal = Signature.of(path.stat()), journal_state(str(path))
+        if main.is_settled(now) and (journal is None or journal.is_settled(now)):
+            return main if journal is None else main.with_wal(journal)
+    return None
 
 
 def _lacks_fields(sample: bytes) -> bool:

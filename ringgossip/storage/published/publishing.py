@@ -7,7 +7,7 @@ Each form of source has a reader, which validates and hashes it: `files.py`, `fo
 import contextlib
 import os
 import sqlite3
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from ringgossip.content.descent import descent
@@ -130,6 +130,10 @@ class Publishing:
             evidence=taken.evidence,
         )
 
+    def sync(self, batch: Iterable[Prepared]) -> None:
+        """Sync the snapshots that were prepared with `Reading.in_batch`. Raises `StoreError`."""
+        self._live.sync(waiting.place for waiting in filter(None, map(self._unsigned.waiting_for, batch)))
+
     def take_over(self, kind: str, path: Path, name: str, metadata: Mapping[str, Scalar]) -> Prepared:
         """Like `prepare`, for a finished database that this peer has written; the file becomes our copy.
 
@@ -187,6 +191,7 @@ class Publishing:
             committed.result()
             return None
 
+        self._live.sync([place])  # It may have the content of a file whose batch is still being read.
         changes = self._holdings.copies.changes_row(place)
         kept = self._predecessor_to_keep(record, keep_predecessor)
 

@@ -43,6 +43,12 @@ class SourceRows:
         self._unwritten[str(path)] = self._holdings.index.call(put)
         return row
 
+    def remember_state(self, rules: Kind, path: Path, fingerprint: bytes, state: Signature | None) -> None:
+        """Queue the state that a database had before it was found to have this fingerprint."""
+        if state is not None:
+            put = partial(tables.put_source_state, fingerprint=fingerprint, state=state)
+            self._holdings.index.call(partial(put, kind=rules.name, path=str(path)))
+
 
 def to_store(signature: Signature, evidence: Evidence) -> bytes:
     """Pack a source's signature. In doubt drop the ctime, so that it proves nothing, even after a restart."""

@@ -129,7 +129,7 @@ class Unsigned:
                 displaced.append(self._waiting.popitem(last=False)[1])
         return displaced
 
-    def waiting_for(self, record: Record) -> Waiting | None:
+    def waiting_for(self, record: Record | Prepared) -> Waiting | None:
         """Return the prepared source that a record was signed for."""
         with self._lock:
             return self._waiting.get((record.kind, record.name, record.root))

@@ -120,6 +120,7 @@ class SnapshotTaken:
     begun_again: bool = False  # It does not continue the version that the sample `earlier` is from.
     overlay: Sequence[int] | None = None  # If the file is an overlay, the chunks that it stores.
     deletion: Deletion = NO_DELETION  # since the version that the sample `earlier` is from
+    is_synced: bool = True  # see `Reading.in_batch`
 
     def inspection(self) -> Inspection:
         """Return the values for the record's metadata, and warnings for the user."""

@@ -69,6 +69,7 @@ class GrowingSource:
         usable = last and last.manifest.chunk_size == chunk_size and last.row.facts.get(self._EPOCH)
         self._previous = last if usable else None
         self._signature = found
+        self._syncs = not how.in_batch
         self._start = self._find_start()  # All other offsets count from here.
         self.size = self._end()
         self._appended = self.is_sampled = False
@@ -163,7 +164,8 @@ class GrowingSource:
             except _Rewritten:
                 self._appended = False
                 hashes = copy(b"")
-            sync_file(fd)
+            if self._syncs:
+                sync_file(fd)
         for index in {0, count - 1} if count else ():
             if not hashes.startswith(hash_bytes(self._chunk(index)), index * HASH_BYTES):
                 raise SnapshotPostponed(f"{self._path} was rewritten while it was read")
@@ -176,6 +178,7 @@ class GrowingSource:
             source_signature=self._signature.pack(),
             only_changes=bool(base),
             overlay=() if overlay else None,
+            is_synced=self._syncs,
         )
 
     def _chunks_to_share(self, base: bytes) -> int:

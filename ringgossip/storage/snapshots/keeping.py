@@ -30,6 +30,7 @@ from typing import Final
 from ringgossip._base.bit_set import BitSet
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.disks import threshold
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
@@ -45,6 +46,7 @@ from ringgossip.storage.files.disk import (
     sync_folder,
     write_at,
 )
+from ringgossip.storage.files.group_sync import GroupSync
 from ringgossip.storage.files.openers import is_sole_opener, why_readers_are_unknown
 from ringgossip.storage.files.places import Place, PlaceKind, live_source
 from ringgossip.storage.holdings import Holdings
@@ -120,6 +122,7 @@ class LiveDatabases:
         self.changes_from = changes_from  # bytes; None stores every snapshot in full
         self.in_place = in_place  # Old snapshots may be overwritten, because no other machine reads them.
         self._held_bases: dict[Place, Place] = {}  # unpublished delta -> its base
+        self._unsynced: set[Place] = set()  # unpublished snapshots that still need `sync`
         self._spares: OrderedDict[Path, _Spare] = OrderedDict()
         # For each thread that waits to recycle a full snapshot file, the token that marks that file.
         self._recycling: dict[int, bytes] = {}
@@ -317,10 +320,14 @@ class LiveDatabases:
         manifest = snapshot.manifest
         base = snapshot.base
         try:
-            place = _named(snapshot.path, manifest.root, manifest.chunk_size)
+            place = _named(
+                snapshot.path, manifest.root, manifest.chunk_size, is_synced=snapshot.taken.is_synced
+            )
         except StoreError:
             self._release(base)
             raise
+        if not snapshot.taken.is_synced:
+            self._unsynced.add(place)
         if snapshot.own is not None:
             place.kind = PlaceKind.CHANGES
             place.own = snapshot.own
@@ -333,6 +340,22 @@ class LiveDatabases:
         # Recycled chunks are hashed before they are sent, or disk corruption would persist across versions.
         place.verified = snapshot.fresh
         return place
+
+    def sync(self, places: Iterable[Place]) -> None:
+        """Make those of these snapshots durable that were written in a batch. Raises `StoreError`."""
+        unsynced = [place for place in places if place in self._unsynced]
+        if not unsynced:
+            return
+        folder = self.holdings.layout.snapshots
+        group = GroupSync(folder, len(unsynced))
+        try:
+            for place in unsynced:
+                with open_fd(place.path, os.O_RDONLY | os.O_CLOEXEC) as fd:
+                    group.sync(fd)
+            sync_folder(folder)
+        except OSError as problem:
+            raise store_error(problem, f"the snapshots in {folder} cannot be synced") from None
+        self._unsynced.difference_update(unsynced)
 
     def copy(
         self, place: Place, wanted: Callable[[], bool], source: Path | None = None, own: Iterable[int] = ()
@@ -472,6 +495,7 @@ class LiveDatabases:
 
     def settled(self, place: Place) -> None:
         """Release the temporary hold on a delta's base, after the delta was published or abandoned."""
+        self._unsynced.discard(place)
         self._release(self._held_bases.pop(place, None))
 
 
@@ -489,12 +513,13 @@ def _describe(
     return Snapshot(taken, manifest, path, fresh=fresh)
 
 
-def _named(temporary: Path, root: bytes, chunk_size: int) -> Place:
-    """Rename a synced snapshot to its final name; on failure, delete it and raise `StoreError`."""
+def _named(temporary: Path, root: bytes, chunk_size: int, *, is_synced: bool = True) -> Place:
+    """Rename a snapshot to its final name; on failure, delete it and raise `StoreError`."""
     path = temporary.with_name(f"{root.hex()}.{temporary.stem}.db")
     try:
         temporary.rename(path)
-        sync_folder(path.parent)
+        if is_synced:
+            sync_folder(path.parent)
         return Place(PlaceKind.SNAPSHOT, path, Signature.of(path.lstat()), root, chunk_size)
     except OSError as problem:
         for left in (temporary, path):

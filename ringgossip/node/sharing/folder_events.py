@@ -1,0 +1,211 @@
+"""Report the paths that programs change below a shared folder (inotify(7)).
+
+An event only says where to check, and decides nothing. Events miss writes through a mapping, through a hard
+link in another folder, and by other machines, so their users also poll.
+"""
+
+import errno
+import os
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Lock
+from typing import Final, NamedTuple
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip.storage.files import inotify
+
+SAVES: Final = inotify.CLOSE_WRITE | inotify.MOVED_TO
+CHANGES: Final = (
+    SAVES
+    | inotify.MODIFY
+    | inotify.ATTRIB
+    | inotify.MOVED
+    | inotify.CREATE
+    | inotify.DELETE
+    | inotify.MOVE_SELF
+)
+
+_READ_INTERVAL: Final = 0.05  # A program that writes all the time must not keep the event loop busy.
+_READ_BYTES: Final = 1 << 18
+_MAX_PATHS: Final = 1 << 16  # that wait to be taken, for example while a file server hangs
+_SHARE_OF_WATCHES: Final = 0.25  # of the user's limit. Editors, systemd and TensorBoard need watches too.
+_MIN_WATCHES: Final = 64  # A small folder gets these even if a large one has used up the budget.
+
+
+class WatchBudget:
+    """Limits the watches of all shared folders of one peer."""
+
+    def __init__(self, limit: int | None = None) -> None:
+        self._limit = int(_SHARE_OF_WATCHES * inotify.max_user_watches()) if limit is None else limit
+        self.users: list[FolderEvents] = []
+
+    @property
+    def is_spent(self) -> bool:
+        return sum(user.watch_count for user in self.users) >= self._limit
+
+
+class Reported(NamedTuple):
+    """The paths that events have named. With `has_gaps`, some events were lost."""
+
+    paths: Iterable[str] = ()
+    has_gaps: bool = False
+
+
+class FolderEvents:
+    """One inotify instance. Paths are relative to the shared folder, which is "".
+
+    `run` and `take` belong to the event loop. The methods that add and remove watches block, and belong to
+    the one thread that scans the folder.
+    """
+
+    def __init__(self, mask: int, budget: WatchBudget | None = None) -> None:
+        self.listeners: list[Callable[[str, bool], None]] = []  # get a path, and whether it was just saved
+        self._mask = mask
+        self._budget = budget or WatchBudget()
+        self._budget.users.append(self)
+        self._fd: int | None = None
+        self._closing = Lock()
+        self._descriptors: OrderedDict[str, int] = (
+            OrderedDict()
+        )  # by folder, the least recently changed first
+        self._folders: dict[int, str] = {}
+        self._paths: dict[str, None] = {}
+        self._has_gaps = False
+        self._has_warned = False
+
+    # --- events -----------------------------------------------------------------------------------
+
+    def open(self, top: Path) -> None:
+        """Create the instance. If that fails, no folder can be watched."""
+        try:
+            self._fd = inotify.open_instance()
+        except OSError as error:
+            self._warn(top, error)
+
+    def close(self) -> None:
+        with self._closing:
+            if self._fd is not None:
+                os.close(self._fd)
+            self._fd = None
+
+    async def run(self) -> None:
+        """Notify the listeners until cancelled, and then close the instance."""
+        try:
+            while self._fd is not None:
+                await trio.lowlevel.wait_readable(self._fd)
+                self._read()
+                await trio.sleep(_READ_INTERVAL)
+        finally:
+            self.close()
+
+    @property
+    def has_news(self) -> bool:
+        return bool(self._paths)
+
+    def take(self) -> Reported:
+        """Return what was reported since the last call."""
+        self._read()
+        reported = Reported(self._paths, self._has_gaps)
+        self.discard()
+        return reported
+
+    def discard(self) -> None:
+        self._paths, self._has_gaps = {}, False
+
+    def _read(self) -> None:
+        try:
+            data = b"" if self._fd is None else os.read(self._fd, _READ_BYTES)
+        except BlockingIOError:
+            return
+        masks: dict[tuple[int, bytes], int] = {}
+        for descriptor, mask, name in inotify.parse_events(data):
+            masks[descriptor, name] = mask | masks.get((descriptor, name), 0)
+        for (descriptor, name), mask in masks.items():
+            if mask & inotify.OVERFLOW or len(self._paths) >= _MAX_PATHS:
+                self._has_gaps = True
+                self._report("", is_save=False)
+            elif (folder := self._folders.get(descriptor)) is not None:
+                path = f"{folder}/{os.fsdecode(name)}".strip("/")
+                self._report(path, is_save=bool(mask & SAVES))
+
+    def _report(self, path: str, *, is_save: bool) -> None:
+        self._paths[path] = None
+        for listener in self.listeners:
+            listener(path, is_save)
+
+    # --- watches ----------------------------------------------------------------------------------
+
+    @property
+    def watch_count(self) -> int:
+        return len(self._descriptors)
+
+    def is_watched(self, folder: str) -> bool:
+        return self._fd is not None and folder in self._descriptors
+
+    def watch(self, top: Path, folder: str) -> bool:
+        """Watch the folder that has this path now, if the budget allows; return whether its watch is new."""
+        before = self._descriptors.get(folder)
+        if before is None and self._is_full():
+            return False
+        try:
+            with self._instance() as fd:
+                descriptor = inotify.add_watch(fd, f"{top}/{folder}", self._mask)
+        except OSError as error:
+            self._warn(top, error)
+            self.unwatch(folder)
+            return False
+        if descriptor == before:
+            return False
+        self.unwatch(folder)
+        if descriptor in self._folders:  # The folder was renamed, and has kept its watch.
+            del self._descriptors[self._folders[descriptor]]
+        self._folders[descriptor] = folder
+        self._descriptors[folder] = descriptor
+        return True
+
+    def prefer(self, top: Path, folder: str) -> bool:
+        """Like `watch`, for a folder that has just changed: it may take the watch of the quietest one."""
+        if folder in self._descriptors:
+            self._descriptors.move_to_end(folder)
+            return False
+        while self._is_full():
+            self.unwatch(next(iter(self._descriptors)))
+        return self.watch(top, folder)
+
+    def watch_only(self, top: Path, folders: list[str]) -> None:
+        """Watch these folders as they are now, and no others."""
+        for folder in self._descriptors.keys() - set(folders):
+            self.unwatch(folder)
+        for folder in folders:
+            self.watch(top, folder)
+
+    def unwatch(self, folder: str) -> None:
+        if (descriptor := self._descriptors.pop(folder, None)) is not None:
+            del self._folders[descriptor]
+            with suppress(OSError), self._instance() as fd:
+                inotify.remove_watch(fd, descriptor)
+
+    def _is_full(self) -> bool:
+        return self.watch_count >= _MIN_WATCHES and self._budget.is_spent
+
+    @contextmanager
+    def _instance(self) -> Iterator[int]:
+        """Yield a duplicate of our descriptor, so that a hung mount does not block `close`."""
+        with self._closing:
+            if self._fd is None:
+                raise OSError(errno.EBADF, "there is no inotify instance")
+            fd = os.dup(self._fd)
+        try:
+            yield fd
+        finally:
+            os.close(fd)
+
+    def _warn(self, top: Path, error: OSError) -> None:
+        """Report a limit once. The scan reports a folder that cannot be read."""
+        if error.errno in (errno.EMFILE, errno.ENOSPC) and not self._has_warned:
+            self._has_warned = True
+            log.warning("changes in %s are found by polling, and so later: %s", top, error.strerror)

@@ -1,0 +1,147 @@
+"""The two ways in which a `share:` entry learns the state of its folder.
+
+Most entries judge each file by itself, so they examine only what has changed in a kept listing (`tree.py`).
+Mirrors, whole subfolders and pointers judge a file by the others, so each of their scans lists everything.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from typing import Final
+
+import trio
+
+from ringgossip._base import clock
+from ringgossip._base.signature import Signature
+from ringgossip.config import ShareFolder
+from ringgossip.kinds import KINDS
+from ringgossip.node.sharing.attempts import Attempts
+from ringgossip.node.sharing.departures import Departures
+from ringgossip.node.sharing.folder_events import SAVES, FolderEvents, Reported
+from ringgossip.node.sharing.tree import Tree
+
+_MAX_SCAN_DUTY: Final = (
+    0.1  # Scanning 100,000 files is slow, so spend at most this fraction of the time on it.
+)
+_MAX_RETRIED: Final = 32  # skipped files that each scan examines again, because the cause may lie elsewhere
+
+
+def needs_whole_scans(share: ShareFolder, entries: Iterable[ShareFolder]) -> bool:
+    """Return whether an entry cannot use a kept listing. A pointer waits for all entries of its folder."""
+    has_pointers = any(entry.after and entry.folder == share.folder for entry in entries)
+    return share.mirror or share.has_folders or has_pointers
+
+
+@dataclass(slots=True)
+class Scan:
+    """What one scan has found."""
+
+    found: dict[str, Signature] = field(default_factory=dict)
+    gone: list[str] | None = None  # Set if the scan was partial: the names that it did not find.
+    skipped: dict[str, str] = field(default_factory=dict)  # name -> reason, for the whole folder
+    error: OSError | RuntimeError | None = None  # The folder itself is unreadable, or a symlink loop.
+    cooldown: float = 0.0  # seconds until the next scan may begin
+    sweep: int = 0  # `Tree.sweeps_done`
+
+
+class WholeScans:
+    """Lists the whole folder each time. Events only report saves in the folders where the last ones were."""
+
+    def __init__(self, attempts: Attempts, departures: Departures) -> None:
+        self.events = FolderEvents(SAVES)
+        self._attempts = attempts
+        self._departures = departures
+
+    def start(self, nursery: trio.Nursery) -> None:
+        if self._attempts.share.finishes_early:
+            self.events.open(self._attempts.share.folder)
+            nursery.start_soon(self.events.run)
+
+    def demand_sweep(self) -> int:
+        return 0  # Each scan is one.
+
+    def idle_seconds(self) -> float:
+        return 0.0
+
+    async def scan(self, *, is_first: bool) -> Scan:
+        self.events.discard()
+        return await self._attempts.workers.call(self._scan)
+
+    def _scan(self) -> Scan:
+        """Blocks. It times itself, or a busy event loop would pause the scans for ten times as long."""
+        share, scanner = self._attempts.share, self._attempts.scanner
+        began, scan = clock.monotonic(), Scan()
+        self.events.watch_only(share.folder, ["", *scanner.active_folders])
+        try:
+            scan.found, scan.skipped = scanner.scan(self._attempts.settling.seen)
+        except (OSError, RuntimeError) as error:
+            scan.error = error
+        if _follows_departures(share):  # also after an error: the whole folder may have been moved
+            self._departures.scanned(scan.found)
+        scan.cooldown = (clock.monotonic() - began) / _MAX_SCAN_DUTY
+        return scan
+
+
+class PartialScans:
+    """Examines what a `Tree` reports, and the files that are still undecided. `wake` asks for a scan."""
+
+    def __init__(
+        self, attempts: Attempts, departures: Departures, tree: Tree, wake: Callable[[], None]
+    ) -> None:
+        self.events = tree.events
+        self._attempts = attempts
+        self._departures = departures
+        self._tree = tree
+        self._subscription = tree.subscribe(attempts.scanner.selection)
+        self._subscription.wake = wake
+        self._skipped: dict[str, str] = {}  # the least recently examined first
+        self._retries_all = False
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """The tree's owner runs its events."""
+
+    def demand_sweep(self) -> int:
+        """Have the whole folder checked afresh; return the `Scan.sweep` that shows the end of that."""
+        self._retries_all = True
+        return self._tree.demand_sweep()
+
+    def idle_seconds(self) -> float:
+        """Return for how long only an event needs to start a scan."""
+        if self._tree.needs_polls or self._subscription.paths or self.events.has_news:
+            return 0.0
+        return max(0.0, self._tree.idle_poll_at - clock.monotonic())
+
+    async def scan(self, *, is_first: bool) -> Scan:
+        """With `is_first`, examine all files of the listing."""
+        attempts = self._attempts
+        names = list(attempts.settling.seen) if is_first else attempts.settling.to_examine()
+        names += attempts.stray_wals.names
+        names += islice(self._skipped, None if self._retries_all else _MAX_RETRIED)
+        self._retries_all = False
+        scan = await attempts.workers.call(partial(self._scan, self.events.take(), names, is_first))
+        self._skipped = scan.skipped
+        for subscription in self._tree.subscriptions:
+            if subscription.paths:  # Our update has found them for another entry.
+                subscription.wake()
+        return scan
+
+    def _scan(self, reported: Reported, undecided: list[str], is_first: bool) -> Scan:
+        attempts, tree, scan = self._attempts, self._tree, Scan()
+        try:
+            tree.update(reported)
+        except (OSError, RuntimeError) as error:
+            scan.error = error
+        scan.sweep = tree.sweeps_done
+        names = self._subscription.take() | dict.fromkeys(undecided)
+        if is_first:
+            names |= dict.fromkeys(tree.listing.walk())
+        scan.found, scan.skipped = attempts.scanner.examine(tree.listing, names, attempts.settling.seen)
+        scan.gone = [name for name in names if name not in scan.found and name in attempts.settling.seen]
+        if _follows_departures(attempts.share):
+            self._departures.scanned(scan.found, names)
+        return scan
+
+
+def _follows_departures(share: ShareFolder) -> bool:
+    return KINDS[share.kind].has_games and not share.as_

@@ -1,0 +1,163 @@
+"""Old files cost nothing, on real peers in virtual time. Work is counted in calls, at two sizes."""
+
+import cProfile
+import os
+import pstats
+import sqlite3
+from contextlib import closing, contextmanager
+from unittest import mock
+
+import pytest
+import trio
+from waiting import until_async
+
+from ringgossip._base import passes
+from ringgossip.node.monitoring import artifact_counts
+from ringgossip.node.sharing import backlog, tree
+from ringgossip.protocol.replicas import repair
+from ringgossip.protocol.replicas.drain import Drain
+from ringgossip.storage.store import Store
+from tests.search.scenarios import on, problems
+from tests.search.virtual_time import real_sleep
+
+pytestmark = pytest.mark.linux
+GAMES = {"kind": "games"}
+pair = on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
+
+
+@pytest.fixture(autouse=True)
+def _hundreds_are_many(monkeypatch):
+    monkeypatch.setattr(passes, "FEW", 20)
+    monkeypatch.setattr(passes, "_REST", 10.0)
+    monkeypatch.setattr(repair, "_SLICE", 20)
+    monkeypatch.setattr(tree, "_SLICE", 20)
+    monkeypatch.setattr(tree, "_HURRIED_SLICE", 50)
+
+
+def play(machine, job):
+    (path := machine.work / f"games/{job}/games.jsonl").parent.mkdir(exist_ok=True)
+    with path.open("a") as file:
+        print(f'["{job}"]', file=file)
+    return path
+
+
+def lines(machine, job):
+    path = machine.work / f"games/a/{job}/games.jsonl"
+    return path.read_text().count("\n") if path.exists() else 0
+
+
+async def fill(a, b, jobs):
+    for job in jobs:
+        play(a, job)
+    await until_async(lambda: all(lines(b, job) for job in jobs))
+
+
+@contextmanager
+def counting(calls, name):
+    with cProfile.Profile() as profile:
+        yield
+    calls[name] = pstats.Stats(profile).total_calls
+
+
+@pair
+async def test_frequent_work_does_not_grow_with_the_old_files(start, a, b):
+    def look():
+        for machine in a, b:
+            machine.peer.status()
+            machine.peer.monitor.gauges()
+
+    async def work_beside(jobs):
+        await fill(a, b, jobs)
+        await trio.sleep(90)
+        look()
+        calls = {}
+        with counting(calls, "status"):
+            look()
+        with counting(calls, "a minute with three games"):
+            for _ in range(3):
+                play(a, "running")
+                await trio.sleep(20)
+        return calls
+
+    few, many = await work_beside(range(110)), await work_beside(range(110, 550))
+    assert {name: many[name] / few[name] for name in few if many[name] > 1.2 * few[name]} == {}
+    assert a.peer.listed_here == b.peer.listed_here == (551, 551)
+
+
+@pair
+async def test_old_file_that_is_written_overtakes_the_backlog(start, a, b):
+    await a.stop()
+    for job in range(200):
+        os.utime(play(a, job), (job + 1, job + 1))
+    with mock.patch.object(backlog, "_TINY_BATCH", 1):
+        await start(a)
+        await until_async(lambda: a.peer.listed_here[0] > 10)
+        play(a, 50)  # Its turn would be about the last.
+        await until_async(lambda: lines(b, 50) == 2)
+        assert a.peer.listed_here[0] < 150
+        await until_async(lambda: b.peer.listed_here == (200, 200))
+
+
+@pair
+async def test_restart_reads_only_what_has_changed(start, a, b):
+    def connect(name):
+        database = sqlite3.connect(a.work / "games" / name, isolation_level=None)
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES(1)")
+        return database
+
+    await a.stop()
+    connect("closed.db").close()
+    with closing(connect("idle.db")), closing(connect("live.db")) as live:
+        _, edited = play(a, "same"), play(a, "edit")
+        await real_sleep(0.05)
+        await start(a)
+        await until_async(lambda: b.peer.listed_here == (5, 5))
+        await a.stop()
+        live.execute("INSERT INTO games VALUES(2)")
+        before = edited.stat()
+        edited.write_text('["tide"]\n')
+        os.utime(edited, ns=(before.st_atime_ns, before.st_mtime_ns))
+        with mock.patch.object(Store, "prepare", autospec=True, side_effect=Store.prepare) as prepare:
+            await start(a)
+            await trio.sleep(20)
+    assert {call.args[3] for call in prepare.call_args_list} == {"live.db", "edit/games.jsonl"}
+
+
+@pair
+async def test_stop_sends_the_last_game_and_covers_a_sample_of_the_rest(start, a, b):
+    await fill(a, b, range(100))
+    await trio.sleep(10)
+    play(a, "last")
+    with mock.patch.object(Drain, "_cover", autospec=True, side_effect=Drain._cover) as cover:
+        assert await a.peer.hand_over() == []
+    assert cover.call_count < 50
+    await until_async(lambda: lines(b, "last"))
+
+
+@pair
+async def test_stop_does_not_trust_the_announcements_of_a_dead_holder(start, a, b):
+    await fill(a, b, range(40))
+    await b.stop(cleanly=False)
+    assert await a.peer.hand_over()
+
+
+@pair
+async def test_drain_finds_writes_that_had_no_event(start, a, b):
+    await fill(a, b, range(150))
+    for job in range(0, 150, 10):
+        os.link(a.work / f"games/{job}/games.jsonl", link := a.work / f"link-{job}")
+        with link.open("a") as file:
+            print("[2]", file=file)
+    assert not (await a.peer.drain(60)).unpublished
+    assert sum(artifact.metadata["games_total"] for artifact in b.peer.artifacts("games")) == 165
+
+
+@pair
+async def test_counts_follow_a_withdrawal_and_warn_before_the_limit(start, a, b):
+    await fill(a, b, range(32))
+    with mock.patch.object(artifact_counts, "MAX_PER_PEER", 40):
+        assert "many_artifacts" in problems(b)
+        await a.peer.withdraw("games/a/0/games.jsonl")
+        await trio.sleep(5)
+        assert a.peer.listed_here == b.peer.listed_here == (31, 31)
+        assert "many_artifacts" not in problems(b)
