@@ -137,6 +137,8 @@ def cluster(
     prefix: str = "node",
     seed: int = 0,
     waits_for_members: bool = True,
+    want: str = "[games, models, npz]",
+    timeout: float = 60.0,
 ) -> Iterator[list[RunningPeer]]:
     """Run a cluster of `count` peers and yield them once they all see each other.
 
@@ -148,13 +150,14 @@ def cluster(
     - `prefix`: the start of the names. With another one, new nodes join the cluster of this folder.
     - `seed`: the port of a running peer to join, instead of the first of these.
     - `waits_for_members`: false if the cluster has other members, so that their number is unknown.
+    - `want`, `timeout`: the `want:` of each peer, and the seconds for their start.
     """
     command = [sys.executable, "-m", "ringgossip"]
     ca = folder / "authority"
     if not ca.exists():
         create_cluster(ca, "bench")
     ports = [free_port() for _ in range(count)]
-    startup_timeout = 60.0 + 5.0 * count  # Startup took 10 s at a load average of 13.
+    startup_timeout = timeout + 5.0 * count  # Startup took 10 s at a load average of 13.
     processes: list[subprocess.Popen[bytes]] = []
     peers: list[RunningPeer] = []
     try:
@@ -167,7 +170,7 @@ def cluster(
             config.write_text(
                 f"cluster: bench\nnode: {name}\ndata: {folder / name}\ncredentials: {credentials}\n"
                 f"listen: 127.0.0.1:{port}\nseeds: ['127.0.0.1:{seed or ports[0]}']\n"
-                f"want: [games, models, npz]\n{extra}"
+                f"want: {want}\n{extra}"
                 + (only_first if number == 0 else "")
                 + (own[number] if own else "")
                 + (f"status: {statuses[number]}\n" if statuses else "")
