@@ -376,6 +376,28 @@ def test_edited_copy_that_is_put_back_is_a_miss(live, situation):
     assert live.snapshot() >= 1
 
 
+def test_checkpoint_of_the_last_close_is_no_miss_while_it_runs(live):
+    live.run(update(100))
+    live.snapshot()
+    with live.path.open("r+b", buffering=0) as file:
+        file.write(b"SQLite")  # stands for its first write, for which it takes no lock in the `-shm`
+        following.followed[live.path].catch_up()
+        live.run(CLOSE)
+    assert live.snapshot() < 0.25
+
+
+@pytest.mark.parametrize("afterwards", [[], [CLOSE]])
+def test_write_beside_waiting_frames_is_a_miss_if_it_ends_without_a_checkpoint(live, afterwards):
+    live.run(update(100))
+    live.snapshot()
+    live.run(update(101))
+    with live.path.open("r+b", buffering=0) as file:
+        file.write(b"SQLite")
+        following.followed[live.path].catch_up()
+    live.run(*afterwards)
+    assert live.snapshot() >= 1
+
+
 def test_checkpoint_between_the_events_and_the_read_is_no_miss(live, monkeypatch):
     live.run(update(100))
     live.snapshot()

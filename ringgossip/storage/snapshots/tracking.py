@@ -11,7 +11,7 @@ of events shows whether the frames that we have seen explain every write:
 | since the WAL was last read | verdict |
 |---|---|
 | the database was written while its WAL was absent or empty, or beside one that we could not open | missed |
-| it was written, and the `-shm` shows that no checkpoint has run | missed |
+| it was written, and the `-shm` shows that no checkpoint has run, or can still be running | missed |
 | a program opened, wrote and closed it without touching its journals, as `cp` does | missed |
 | the generation is the same | read on |
 | it is another, and no write of the WAL was followed by a checkpoint and then a reset | read the new one |
@@ -28,6 +28,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -57,6 +58,12 @@ class Changes:
         self.missed = self.missed or other.missed
 
 
+class _Writes(Enum):
+    EXPLAINED = auto()  # There were none, or a checkpoint may have made them.
+    UNFINISHED = auto()  # They may be the beginning of a checkpoint.
+    UNEXPLAINED = auto()
+
+
 @dataclass(slots=True)
 class _Wal:
     """One WAL file, from its creation to its deletion."""
@@ -66,6 +73,7 @@ class _Wal:
     committed: Position | None = None  # in that generation; later frames may be rolled back and overwritten
     is_empty: bool = False  # It had no frame when it was last read, or it is new.
     checkpointed: int | None = None  # frames, before any of the `events`; None if unknown
+    has_unfinished_write: bool = False  # The `events` begin with it.
     events: str = ""  # since it was last read
 
     def close(self) -> None:
@@ -298,15 +306,20 @@ class WalTracker:
         if is_empty and is_being_written:
             return False
 
-        if _has_unexplained_write(wal, checkpointed if is_same else None):
+        writes = _judge_writes(wal, checkpointed if is_same else None, end)
+        if writes is _Writes.UNEXPLAINED:
             self._note_copied_over()
         if (is_empty or not is_same) and self._may_have_lost_frames(wal.events + later_events, is_empty):
             self.miss()
         wal.salts = generation.salts
         wal.committed = end or known
         wal.is_empty = is_empty
-        wal.checkpointed = None if is_being_written else checkpointed
-        wal.events = ""
+        wal.has_unfinished_write = writes is _Writes.UNFINISHED
+        if wal.has_unfinished_write:
+            wal.events = FileEvent.DATABASE_WRITTEN  # The next read judges it again.
+        else:
+            wal.checkpointed = None if is_being_written else checkpointed
+            wal.events = ""
         return True
 
     def _may_have_lost_frames(self, events: str, is_empty: bool) -> bool:
@@ -336,16 +349,26 @@ def _checkpointed_frames(index: int | None, generation: Generation) -> int | Non
     return None
 
 
-def _has_unexplained_write(wal: _Wal, checkpointed: int | None) -> bool:
-    """Return whether the events since `wal` was last read include a write that cannot be a checkpoint.
+def _judge_writes(wal: _Wal, checkpointed: int | None, end: Position | None) -> _Writes:
+    """Return whether checkpoints explain the writes to the database since `wal` was last read.
 
     A read-only connection leaves an empty WAL behind, and an idle one keeps a checkpointed WAL. If the user
     then puts an edited copy back with `cp`, any page may change, and no frame names it.
+
+    The last connection checkpoints when it closes. It has locked the whole database by then, so it takes no
+    lock in the `-shm`, and shows its progress only at the end. Until then, it looks like `cp`.
 
     `checkpointed` is the current number of checkpointed frames, if the generation is still the same.
     """
     before_first_frame = wal.events.partition(FileEvent.WAL_WRITTEN)[0] if wal.is_empty else ""
     if FileEvent.DATABASE_WRITTEN in before_first_frame:
-        return True
-    has_no_progress = checkpointed is not None and checkpointed == wal.checkpointed
-    return has_no_progress and FileEvent.DATABASE_WRITTEN in wal.events
+        return _Writes.UNEXPLAINED
+    if wal.has_unfinished_write and FileEvent.DATABASE_WRITTEN + FileEvent.DATABASE_CLOSED in wal.events:
+        return _Writes.UNEXPLAINED  # SQLite would have closed the `-shm` first.
+    _, written, afterwards = wal.events.partition(FileEvent.DATABASE_WRITTEN)
+    if not written or checkpointed is None or checkpointed != wal.checkpointed:
+        return _Writes.EXPLAINED
+    has_waiting_frames = end is not None and checkpointed < end.frames
+    if has_waiting_frames and FileEvent.DATABASE_CLOSED not in afterwards:
+        return _Writes.UNFINISHED
+    return _Writes.UNEXPLAINED
