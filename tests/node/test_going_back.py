@@ -8,7 +8,7 @@ import trio
 
 from ringgossip.cli.app import app
 from ringgossip.errors import OperationFailed, UsageError
-from tests.node.test_commits import PLAYER, SHARE, TRAINER, commit, delete, pair, shown
+from tests.node.test_commits import PLAYER, SHARE, TRAINER, commit, delete, pair, shown, write
 from tests.search.scenarios import on
 
 pytestmark = pytest.mark.linux
@@ -94,3 +94,22 @@ async def test_name_or_number_from_artifacts_leads_to_the_right_command(start, a
 async def test_unknown_name_of_files_is_a_usage_error(start, a):
     with pytest.raises(UsageError, match="no node has published it"):
         await a.peer.rollback("files", "train.log", 1)
+
+
+@pair
+async def test_refusal_counts_the_history_as_available(start, a, b):
+    for _ in range(4):
+        await commit(a, "best", rest=40)
+    assert "(available: 1, 2, 3, 4)" in await refusal(a, "best", 9)
+
+
+@on(a={"share": [SHARE | {"commits": False}]}, b=PLAYER)
+async def test_advice_that_cannot_be_undone_says_so(start, a, b):
+    for names in (["model"], ["model", "added"]):
+        write(a, *names)
+        await trio.sleep(60)
+    write(a, "by-hand", kind="elsewhere")
+    await a.peer.publish("models", a.work / "elsewhere/by-hand")
+    expire, withdraw = (await a.peer.rollback("models", "model", 1, save=True)).warnings
+    assert "ringgossip expire" in expire and "for good" in expire
+    assert "ringgossip withdraw" in withdraw and "ends its history" in withdraw

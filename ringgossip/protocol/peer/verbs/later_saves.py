@@ -85,6 +85,12 @@ def _warning(record: Record, known: list[KeptVersion], saved_at: int) -> str:
 def _how_to_remove(record: Record) -> str:
     if is_rollback(record) or not (is_committed(record) or is_mirrored(record) or record.life.partners):
         command = f"ringgossip withdraw {shlex.quote(record.key.text)}"
-        return f"run `{command}` on {record.origin}, and delete the readers' copies"
-    command = "`ringgossip commit DIR`" if is_committed(record) else "`ringgossip expire DIR`"
-    return f"delete it from the mirror DIR on {record.origin}, and run {command} there"
+        return f"run `{command}` on {record.origin}, which ends its history, and delete the readers' copies"
+    delete = f"delete it from the mirror DIR on {record.origin}"
+    if is_committed(record):
+        return f"{delete}, and run `ringgossip commit DIR` there"
+    # After a trainer was lost, the folder of its successor may lack good checkpoints too.
+    return (
+        f"{delete}, and run `ringgossip expire DIR` there, "
+        "which deletes all that DIR lacks for good (see --dry-run first)"
+    )

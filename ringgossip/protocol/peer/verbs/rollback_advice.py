@@ -24,7 +24,9 @@ def why_not_found(m: Machines, slot: Slot, sequence: int, deadline: float) -> Ta
     if not any(map(m.catalog.has_history, newest)):
         return f"{cause}, which ends its history; if you still have the file, publish it again"
     announced = m.choice.available(slot, across_ends=True)
-    known = versions.merged(slot.kind, announced, (yield from versions.ended_versions(m, slot, deadline)))
+    ended = yield from versions.ended_versions(m, slot, deadline)
+    known = versions.merged(slot.kind, announced, ended)
+    cause = versions.why_unavailable(m, slot, sequence, ended)
     if any(record.withdrawn and record.sequence == sequence for record in newest):
         cause = "that number is the end of the name, and has no content"
     before = next((version for version in known if version.sequence < sequence), None)

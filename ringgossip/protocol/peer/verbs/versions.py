@@ -1,5 +1,6 @@
 """`versions` and `wait --version`. `protocol/replicas/history.py` finds and downloads older versions."""
 
+from collections.abc import Iterable
 from heapq import merge
 from typing import Final
 
@@ -138,19 +139,20 @@ def resolve(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Rec
     return next(iter(matches.values()), None)
 
 
-def why_unavailable(m: Machines, slot: Slot, sequence: int) -> str:
-    """Return why no living member can provide a version."""
+def why_unavailable(m: Machines, slot: Slot, sequence: int, ended: Iterable[KeptVersion] = ()) -> str:
+    """Return why no living member can provide a version. `ended` is a result of `ended_versions`."""
     newest = m.choice.records(slot)
     if not newest:
         return f"{slot.origin} has not published it" if slot.origin else "no node has published it"
     if not any(map(m.catalog.has_history, newest)):
         return f"it is {m.catalog.unlisted(newest[0])}"
-    numbers = sorted({record.sequence for record, _ in m.choice.available(slot)})
+    announced = {record.sequence for record, _ in m.choice.available(slot)}
+    numbers = sorted(announced.union(version.sequence for version in ended if version.sequence != sequence))
     listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))
     # Holders do not announce their history, so an empty list does not mean that there is no version.
     others = f" (available: {listing})" if listing else ""
     if all(record.sequence < sequence for record in newest):
-        return f"it is not published yet{others}"
+        return f"it is not published yet{others}; `ringgossip versions` lists the history"
     return (
         f"no living member is known to hold it{others}; "
         "`ringgossip versions` lists the history, and --keep-versions keeps more"
