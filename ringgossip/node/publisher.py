@@ -350,6 +350,8 @@ class Publisher:
         """Return what the user must do before a name gets a new source; "" if nothing."""
         if what.replace:
             return ""
+        if what.offloaded:
+            return "use another name, with --name"
         if what.inside is None and not what.is_committed:
             return "use another name, or pass --replace"
         for share in self._engine.config.share:

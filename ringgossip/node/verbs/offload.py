@@ -1,5 +1,7 @@
 """`offload`: publish a file's final state, have non-ephemeral nodes verify their copies, then delete it."""
 
+import os
+import shlex
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -7,15 +9,16 @@ from typing import Any
 import trio
 
 from ringgossip.content.record import NO_LIFE, ArtifactKey
-from ringgossip.errors import UsageError
+from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.folders.sharing.reading import Reading
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.node.sharing.scanning import shared_as
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.sqlite_files import is_database_file
-from ringgossip.storage.published.originals import Original
+from ringgossip.storage.published.originals import Original, WriterUnknown
 from ringgossip.storage.store import Store
 
 
@@ -38,13 +41,19 @@ async def offload(
         raise UsageError(f"copies must be at least 1, not {copies}: the file would be lost")
     await workers.call(partial(store.snapshots.release, path))
     original = await workers.call(partial(_original, path, kind, store))
+    source = path
     if name is None:
-        name = next(iter(await workers.call(partial(store.names_of, kind, path))), path.name)
+        source, name = await workers.call(partial(_source_and_name, engine, kind, original))
     key = ArtifactKey(kind, core.name, name.removesuffix("/") + "/" * original.is_folder)
     before = core.query.record(key)
     life = NO_LIFE if before is None or before.withdrawn else before.life
     candidates = core.query.offload_plan(key, copies, force)
-    await workers.call(original.require_unused)
+    try:
+        await workers.call(original.require_unused)
+    except WriterUnknown as error:
+        words = [kind, str(source), f"--name={key.name}", "--copies", str(copies)]
+        remedy = await workers.call(partial(_remedy, path, words))
+        raise OperationFailed(f"{error}: when its writer has ended, {remedy}") from None
     result = {"artifact": key.text, "path": str(path), "bytes": original.size, "dry_run": dry_run}
     if dry_run:
         return result | {"deleted": False, "sequence": None, "holders": candidates, "warnings": []}
@@ -54,7 +63,7 @@ async def offload(
     versions = life.versions if life.versions > 1 or life.one_version else 0
     publication = Publication(
         kind,
-        path,
+        source,
         key.name,
         metadata,
         revive=False,
@@ -76,6 +85,30 @@ async def offload(
     await workers.call(original.delete)
     engine.perform(core.source_deleted(record, trio.current_time()))
     return result | {"deleted": True, "sequence": record.sequence, "holders": holders, "warnings": []}
+
+
+def _source_and_name(engine: Engine, kind: str, original: Original) -> tuple[Path, str]:
+    """Return the path and the name under which a file is published, or is about to be. Blocks.
+
+    A user may offload `games/run/a.db` before its share has published it, or through a symlink to the folder.
+    If we named it `a.db`, readers would have its games twice.
+    """
+    path = original.path
+    if names := engine.store.names_of(kind, path):
+        return path, names[0]
+    if not original.is_folder and (shared := shared_as(engine.config.share, kind, path)):
+        return Path(shared["path"]), shared["name"]
+    return path, path.name
+
+
+def _remedy(path: Path, publish_arguments: list[str]) -> str:
+    """Return how to free the space of a file whose writer cannot be ruled out. Blocks."""
+    by_hand = f"run `ringgossip publish {shlex.join(publish_arguments)}` and delete it yourself"
+    if not os.access(path.parent, os.W_OK):
+        return by_hand  # We could not delete the file even as its owner.
+    quoted = shlex.quote(str(path))
+    take_over = f"chown -R {os.geteuid()} {quoted} && chmod -R go-w {quoted}"
+    return f"run `{take_over}` as root and offload it again, or {by_hand}"
 
 
 def _original(path: Path, kind: str, store: Store) -> Original:

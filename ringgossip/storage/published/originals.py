@@ -15,7 +15,6 @@ import contextlib
 import grp
 import os
 import pwd
-import shlex
 import stat
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -28,6 +27,10 @@ from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, is_database_file
 
 _PROC = Path("/proc")
+
+
+class WriterUnknown(OperationFailed):
+    """Another user may write the file, and nothing shows whether a program has it open."""
 
 
 class Original:
@@ -89,12 +92,7 @@ class Original:
         if is_open:
             raise OperationFailed(f"a program has {path} open: close it there, then offload it again")
         if is_open is None and _others_may_write(path):
-            quoted = shlex.quote(str(self.path))
-            raise OperationFailed(
-                f"another user may be writing {path}, which this peer cannot see: when its writer has ended, "
-                f"run `chown -R {os.geteuid()} {quoted} && chmod -R go-w {quoted}` and offload it again, "
-                "or publish it with --copies and delete it yourself"
-            )
+            raise WriterUnknown(f"another user may be writing {path}, which this peer cannot see")
 
     def require_covered(self, published: Collection[str]) -> None:
         """Raise `OperationFailed` if the folder has a file that is not among the `published` paths."""
