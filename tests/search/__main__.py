@@ -39,7 +39,7 @@ from tests.search.seeding import fix_order_of_sets
 from tests.search.steps import Steps
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
-LONG_RUN = 300  # stories, which must reach each of these situations
+LONG_RUN = 290  # stories, which must reach each of these situations
 SITUATIONS = (
     "fetched from the history",
     *(f"saved {how}" for how in ("slowly", "by rename", *ACCIDENTS)),

@@ -30,7 +30,7 @@ class Obstacles:
             case "delivered twice":
                 is_in_the_way = finding.name in self._history.handled  # A pinned or offloaded name stays.
             case "not delivered":
-                is_in_the_way = self._points_to_ended_model(finding)
+                is_in_the_way = self._points_to_ended_model(finding) or self._shares_a_flat_path(finding)
             case _:
                 return False
         return is_in_the_way and self._is_named(finding.name)
@@ -53,6 +53,13 @@ class Obstacles:
 
     def _is_named(self, name: str) -> bool:
         return any(_is_reported(machine, name) for machine in self._living())
+
+    def _shares_a_flat_path(self, finding: Finding) -> bool:
+        """Return whether several authors have games of one name, and the reader's only path holds others."""
+        [reader] = (machine for machine in self._machines if machine.name == finding.machine)
+        authors = {where for item in self._history.named(finding.name).values() for where, _ in item.names}
+        is_flat = any(rule.get("by_node") is False for rule in reader.settings["deliver"])
+        return is_flat and len(authors) > 1 and (reader.inbox / "games" / finding.name).exists()
 
     def _points_to_ended_model(self, finding: Finding) -> bool:
         """Return whether a missing file is a pointer whose target the story has ended, or never finished."""

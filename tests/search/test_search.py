@@ -59,8 +59,9 @@ def test_stored_story_passes(name: str) -> None:
 
 @pytest.mark.parametrize("known", [*map(expected_to_fail, KNOWN)])
 def test_known_failure(known: KnownFailure) -> None:
-    findings, _ = play({"faults": []} | known.story, known.seed)
-    known.judge({finding.fault for finding in findings if not finding.is_guess})
+    for seed in range(known.seed, known.seed + 5):  # A race need not go wrong in every run.
+        findings, _ = play({"faults": []} | known.story, seed)
+        known.judge({finding.fault for finding in findings if not finding.is_guess})
 
 
 def test_seed_gives_the_same_node_names() -> None:
