@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.locations import AUTHORITY
-from ringgossip._base.passes import rest_after
+from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.sharing.continuations import possible_continuations
@@ -30,6 +30,7 @@ from ringgossip.storage.published.sources import is_missing
 from ringgossip.storage.snapshots.samples import Overlap, overlap_of_copies
 
 CHECK_INTERVAL = 5.0
+_MAX_FILES: Final = 5000
 _MAX_PAIRS: Final = 200  # comparisons in one round
 _MAX_WARNINGS: Final = 5
 _SAMPLE_BYTES: Final = 1 << 16  # at each end of JSON Lines
@@ -119,7 +120,11 @@ class ContinuedGames:
         return due
 
     def _gone_files(self) -> Iterator[tuple[Record, list[Record]]]:
-        games = (record for record in self._query.all_visible() if KINDS[record.kind].has_games)
+        held = self._query.all_visible()
+        if rest_after(len(held)):  # Of very many files, leave out the small ones that were written only once.
+            held = [record for record in held if record.sequence > 1 or record.size >= SMALL_BYTES]
+            del held[:-_MAX_FILES]
+        games = (record for record in held if KINDS[record.kind].has_games)
         current = (record for record in games if record.size and self._query.is_current_name(record.key))
         delivered = (record for record in current if not is_extract(record.key))
         return possible_continuations(delivered, partial(self._query.is_living, now=trio.current_time()))

@@ -44,7 +44,7 @@ class GoneNodes:
         self._absences = Absences(_load(self._file), engine.started_at)
         self._has_authority = (engine.store.data / AUTHORITY).is_dir()
         self.problems: list[Problem] = []
-        self._advice = ""  # how to free the space that gone nodes take here
+        self._advice: str | None = ""  # the result of `_advise`; None until it is needed
         engine.events.subscribe(self._hear)
 
     def _hear(self, event: Event) -> None:
@@ -57,8 +57,14 @@ class GoneNodes:
         living.update(member.name for member in self._query.refused())  # They wait for their upgrade.
         self._absences.observe(self._query.listed(), {*living, self._engine.core.name}, trio.current_time())
         self.problems = list(self._rules_without_effect())
-        held = list(self._retirable(0.0))
-        self._advice = f"this node holds {_amount(held)}: {self._remedy('TIME')}" if held else ""
+        self._advice = None
+
+    def _advise(self) -> str:
+        """Return how to free the space that gone nodes take here; empty if they take none."""
+        if self._advice is None:
+            held = list(self._retirable(0.0))
+            self._advice = f"this node holds {_amount(held)}: {self._remedy('TIME')}" if held else ""
+        return self._advice
 
     def nodes(self) -> list[GoneNode]:
         """Return the nodes that are gone and have listed artifacts, the longest gone first."""
@@ -127,9 +133,9 @@ class GoneNodes:
 
     def with_advice(self, found: Problem) -> Problem:
         """Add to a problem of space what no rule can free."""
-        if found.code not in _LACK_OF_SPACE or not self._advice:
+        if found.code not in _LACK_OF_SPACE or not self._advise():
             return found
-        return found._replace(remedy=f"{found.remedy}; {self._advice}")
+        return found._replace(remedy=f"{found.remedy}; {self._advise()}")
 
 
 def _amount(records: list[Record]) -> str:

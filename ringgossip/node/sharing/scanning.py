@@ -15,6 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.filters import Globs
@@ -225,7 +226,12 @@ def _alias(share: ShareFolder, selection: Selection, top: Path, link: str) -> It
 
 def leads_out(link: str, top: Path) -> bool:
     """Return whether a symlink leads out of a folder, whose path is resolved. Blocks."""
-    return not f"{os.path.realpath(link)}/".startswith(f"{top}/".replace("//", "/"))
+    try:  # A trainer's folder has a link for each delivery, and `realpath` takes a call for each component.
+        with open_fd(link, os.O_PATH | os.O_CLOEXEC) as fd:
+            target = os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
+    except (OSError, AttributeError):  # The link is broken, or this is not Linux.
+        target = os.path.realpath(link)
+    return not f"{target}/".startswith(f"{top}/".replace("//", "/"))
 
 
 def _examine(

@@ -42,14 +42,17 @@ class Absences:
     def observe(self, listed: Iterable[Record], living: Container[str], now: float) -> None:
         """Add the time since the last call to the absence of each author that is still gone."""
         self.advance(now)
-        self.records = {}
+        earlier, self.records = self.records, {}
         for record in listed:
             if record.origin not in living:
                 self.records.setdefault(record.origin, []).append(record)
         table = {}
         for node, records in self.records.items():
-            published_at = max(record.life.published_at for record in records)
             before = self.table.get(node)
+            if before is not None and earlier.get(node) == records:  # Decoding all their times is slow.
+                table[node] = before
+                continue
+            published_at = max(record.life.published_at for record in records)
             if before is None or published_at > before.published_at:
                 table[node] = Absence(0.0, published_at)
             else:

@@ -14,7 +14,6 @@
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
-from heapq import nlargest
 from typing import Final, NamedTuple
 
 from ringgossip._base.passes import rest_after
@@ -236,8 +235,8 @@ class Drain:
             copies = self._placement.on_nodes(records[0], staying)
             target = max(1, min(self._wanted(records[0]), self._placement.max_copies(kind)))
             is_announced = are_enough(self._purpose(run, records[0]), copies, target=target)
-            covered += nlargest(_SAMPLE, records, key=_published_at) if is_announced else records
-        return sorted(covered, key=lambda record: (not self._is_own(record), -_published_at(record)))
+            covered += records[-_SAMPLE:] if is_announced else records
+        return sorted(reversed(covered), key=lambda record: not self._is_own(record))
 
     def _cover(self, run: _Run, key: ArtifactKey, now: float) -> None:
         """Replace the items of an artifact by the versions that we hold now."""
@@ -642,10 +641,6 @@ class Drain:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._stays_at if self._run is None else self._run.wake_at
-
-
-def _published_at(record: Record) -> int:
-    return record.life.published_at
 
 
 def _in_order(run: _Run, items: Iterable[_Item]) -> list[_Item]:

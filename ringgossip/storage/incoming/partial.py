@@ -436,7 +436,7 @@ class Partial:
 
     def due(self, now: float) -> bool:
         """Return whether a background sync is due."""
-        if self._failed:
+        if self._failed or self.manifest.is_tiny:  # Its one chunk is synced with its batch.
             return False
         return self._dirty >= SYNC_BYTES or (self._dirty > 0 and now >= self._dirty_since + SYNC_SECONDS)
 
