@@ -182,7 +182,7 @@ class Departures:
         return deliveries is not None and deliveries.knows(self._attempts.scanner.top / name)
 
     def _fate(self, name: str, file: _File, changed: list[str]) -> _Fate:
-        if inode_at(self._folder / name) == file.inode:
+        if inode_at(f"{self._folder}/{name}") == file.inode:  # Each scan asks this of each file.
             return _Fate.STAYS
         if self._is_delivered(name):
             return _Fate.CONTINUED  # Its author publishes it.

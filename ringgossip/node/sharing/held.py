@@ -43,7 +43,7 @@ class Held:
             close(self._fd)
 
 
-def inode_at(path: Path) -> int | None:
+def inode_at(path: Path | str) -> int | None:
     with suppress(OSError):
-        return Signature.of(path.stat()).inode
+        return Signature.of(os.stat(path)).inode  # noqa: PTH116
     return None

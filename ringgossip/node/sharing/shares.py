@@ -191,6 +191,8 @@ class Shares:
         tree = None
         if not needs_whole_scans(share, engine.config.share):
             tree, scanners = self._tree_of(share.folder, scanners, nursery)
+            if sidecars is not None:
+                sidecars.listen_to(tree)
         folder = self._folders[share] = SharedFolder(
             share,
             publish=partial(self._publish, readers, hold=share.hold),

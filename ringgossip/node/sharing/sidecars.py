@@ -42,11 +42,13 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Outcome, Publication
 from ringgossip.node.sharing.scanning import reason
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
+from ringgossip.node.sharing.tree import Tree
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF, ROLLBACK_OVER, is_rollback
 from ringgossip.storage.files.disk import Signature, open_inside, set_mtime
 
 BUNDLES: Final = "sidecars"  # the subfolder of the data folder from which bundles are served
 _POLL_SECONDS: Final = 0.5
+_IDLE_POLL_SECONDS: Final = 10.0  # while events report new sidecars
 _MAX_POLL_DUTY: Final = 0.02  # the fraction of time for polling all files; new ones are polled every time
 _NEW_SECONDS: Final = 60.0
 _QUIET_SECONDS: Final = 0.25  # A first sidecar is complete once it has been unchanged for this long.
@@ -101,9 +103,29 @@ class Sidecars:
         self._staging = engine.store.data / BUNDLES / hash_bytes(os.fsencode(entry))[:8].hex()
         self._files: dict[ArtifactKey, _File] = {}
         self._wake = trio.Event()
+        self._tree: Tree | None = None
+        self._event_at = -math.inf
         self._may_have_sidecars = bool(share.sidecars)  # Until then, rare polls only forget deleted files.
         self._all_at = 0.0  # when to poll all files again
         self._all_polled_at = -math.inf  # when the last completed poll of all files began
+
+    def listen_to(self, tree: Tree) -> None:
+        """Poll only rarely while the events of this tree show that no sidecar is being written."""
+        self._tree = tree
+        tree.events.listeners.append(self._on_event)
+
+    def _on_event(self, path: str, is_save: bool) -> None:
+        if path.endswith(self._share.sidecars):
+            self._event_at = trio.current_time()
+            self._wake.set()
+
+    def _poll_interval(self, now: float) -> float:
+        if not self._may_have_sidecars:
+            return _PRUNE_SECONDS
+        if self._tree is None or not self._tree.listing.has_all_events or now < self._event_at + _NEW_SECONDS:
+            return _POLL_SECONDS
+        is_pending = any(file.is_settling or now < file.not_before for file in self._files.values())
+        return _POLL_SECONDS if is_pending else _IDLE_POLL_SECONDS
 
     def published(self, name: str, signature: Signature, record: Record) -> None:
         """Note that the file `name`, while it has this signature, is the content of `record`."""
@@ -154,7 +176,7 @@ class Sidecars:
                 prune_at = started + _PRUNE_SECONDS
                 await self._workers.call(partial(self._prune, {self._staged(key) for key in self._files}))
             await trio.sleep(4 * spent)
-            with trio.move_on_after(_POLL_SECONDS if self._may_have_sidecars else _PRUNE_SECONDS):
+            with trio.move_on_after(self._poll_interval(started)):
                 await self._wake.wait()
 
     def _report(self) -> None:

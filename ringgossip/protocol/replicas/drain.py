@@ -236,7 +236,8 @@ class Drain:
             target = max(1, min(self._wanted(records[0]), self._placement.max_copies(kind)))
             is_announced = are_enough(self._purpose(run, records[0]), copies, target=target)
             covered += records[-_SAMPLE:] if is_announced else records
-        return sorted(reversed(covered), key=lambda record: not self._is_own(record))
+        covered.reverse()
+        return sorted(covered, key=lambda record: not self._is_own(record))
 
     def _cover(self, run: _Run, key: ArtifactKey, now: float) -> None:
         """Replace the items of an artifact by the versions that we hold now."""
