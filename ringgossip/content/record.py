@@ -230,7 +230,10 @@ def _life(fields: tuple[Any, ...]) -> Life:
     if len(fields) <= _LIFE or type(fields[_LIFE]) is not tuple:
         return NO_LIFE
     values = fields[_LIFE][: len(NO_LIFE)]
-    valid = [type(value) is type(usual) and _is_in_range(value) for value, usual in zip(values, NO_LIFE)]
+    valid = [
+        value is usual or (type(value) is type(usual) and _is_in_range(value))  # Most have their default.
+        for value, usual in zip(values, NO_LIFE)
+    ]
     if not all(valid):
         if not all(valid[:_FIRST_TERMS]):
             return NO_LIFE

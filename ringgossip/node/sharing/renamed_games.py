@@ -67,6 +67,7 @@ class RenamedGames:
         self._renames = InodeRenames()
         self._found: dict[str, Signature] = {}
         self._recent: dict[str, None] = {}  # the files that changed last: a copy is among them
+        self.is_of_another_entry: Callable[[str], bool] = lambda _: False  # The file exists, unselected.
         self._is_first_scan = True
         self._doubts: dict[Record, str] = {}  # the last version of an old name -> the new name
         self._following: set[str] = set()
@@ -159,7 +160,12 @@ class RenamedGames:
         """Return our missing files, and find the inode that each had. Only that of a database is stored."""
         core = self._engine.core
         ours = [record for record in core.query.listed(self._share.kind) if record.origin == core.name]
-        missing = [record for record in ours if record.name not in found and not record.life.renamed]
+        unfound = (
+            record
+            for record in ours
+            if record.name not in found and not self.is_of_another_entry(record.name)
+        )
+        missing = [record for record in unfound if not record.life.renamed]
         missing.sort(key=lambda record: -record.life.published_at)
         by_mtime: dict[int, dict[str, Signature]] = {}  # Files of one clock tick share it.
         for name, file in found.items():

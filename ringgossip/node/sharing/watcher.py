@@ -128,6 +128,9 @@ class SharedFolder:
             if tree is None
             else PartialScans(self.attempts, self.departures, tree, self._wake)
         )
+        if tree is not None and names is not None:
+            selects, exists = self.scanner.selection.matches, tree.listing.has_file
+            names.renamed_games.is_of_another_entry = lambda name: exists(name) and not selects(name)
         self._scans.events.listeners.append(self._on_event)
         self._sweep = self._demanded_sweep = 0  # see `Scan.sweep`
         self._has_new_save = False  # since the last scan began

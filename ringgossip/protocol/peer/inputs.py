@@ -123,7 +123,11 @@ class PeerCore:
         m.survivors.members_changed(now)
         for record in m.catalog.records():
             m.archiving.consider(record, now)
-            if not m.inventory.holds(record) and m.rules.wants_now(record, now):
+            if m.inventory.holds(record):
+                continue
+            # Backup holders are chosen by the rescan that follows once membership has settled.
+            is_for_us = not m.rules.is_backup_copy(record) or m.rules.is_asked(record)
+            if is_for_us and m.rules.wants_now(record, now):
                 out += m.transfer.want(record, now)
         return finish(m, out, now)
 

@@ -166,6 +166,7 @@ class Queries(MemberQueries):
         self.is_readable_here = views.is_readable_here
         self.catalog_size = m.catalog.__len__
         self.unsent_count = m.unsent_versions.count
+        self.held_databases = m.inventory.databases
         self.held_count = m.inventory.count
         self.held_bytes = m.inventory.bytes_by_kind
         self.search = search.find

@@ -33,6 +33,7 @@ class Inventory:
         self._complete: dict[bytes, list[Record]] = {}
         self._series: dict[int, dict[Record, None]] = {}
         self.by_origin: dict[str, dict[Record, None]] = {}  # every version held; do not change it
+        self._databases: dict[Record, None] = {}
         self._bytes: Counter[str] = Counter()
         self.additions = 0  # how many versions were added; it shows that nothing has arrived
         self.partial: dict[bytes, tuple[Record, BitSet]] = {}
@@ -49,6 +50,8 @@ class Inventory:
         if record not in records:
             records.append(record)
             self.additions += 1
+            if record.kind == "games" and not record.is_jsonl:
+                self._databases[record] = None
             self.by_origin.setdefault(record.origin, {})[record] = None
             self._bytes[record.kind] += record.size
             if record.series:
@@ -61,6 +64,7 @@ class Inventory:
         records = self._complete.get(record.root)
         if records and record in records:
             records.remove(record)
+            self._databases.pop(record, None)
             del self.by_origin[record.origin][record]
             if not self.by_origin[record.origin]:
                 del self.by_origin[record.origin]
@@ -100,6 +104,10 @@ class Inventory:
     def count(self) -> int:
         """Return the number of versions held."""
         return sum(map(len, self.by_origin.values()))
+
+    def databases(self) -> list[Record]:
+        """Return every version held of a database of games."""
+        return list(self._databases)
 
     def bytes_by_kind(self) -> Counter[str]:
         """Return the total size of the versions held."""

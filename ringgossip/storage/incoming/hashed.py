@@ -68,7 +68,7 @@ def _shortest(chunks: int) -> int:
 def _large_replicas(holdings: Holdings) -> list[Place]:
     return [
         place
-        for place in holdings.table.all_places()
+        for place in holdings.table.large_places()
         if place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT) and place.size >= threshold(SPARE_FROM)
         if place.listing is None and not place.unsure
     ]

@@ -5,7 +5,7 @@ Manifest queries are in `manifests.py`. All functions are run by `Index`, and ta
 
 import json
 import sqlite3
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -183,16 +183,20 @@ def _drop_older(database: sqlite3.Connection, key: ArtifactKey) -> None:
     )
 
 
-def records(database: sqlite3.Connection) -> tuple[Record, ...]:
-    """Return the records that are not archived. Unreadable ones are skipped; peers will send them again."""
+def records(database: sqlite3.Connection, known: Iterable[Record] = ()) -> tuple[Record, ...]:
+    """Return the records that are not archived. Unreadable ones are skipped; peers will send them again.
+
+    Those that are `known` are not decoded again, which would also double their memory.
+    """
+    by_hash = {record.hash: record for record in known}
     found = []
     # The inner query compares two indexes in one order, and reads no archived row.
-    query = """SELECT packed FROM records NOT INDEXED
+    query = """SELECT hash, packed FROM records NOT INDEXED
                WHERE rowid IN (SELECT rowid FROM records WHERE hash NOT IN (SELECT record FROM archive))
                ORDER BY kind, origin, name, sequence"""
-    for (packed,) in database.execute(query):
+    for hash_, packed in database.execute(query):
         try:
-            found.append(unpack_record(packed))
+            found.append(by_hash.get(hash_) or unpack_record(packed))
         except PeerMisbehaved:
             continue
     return tuple(found)

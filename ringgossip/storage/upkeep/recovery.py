@@ -71,7 +71,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
     return Restored(
         store=store,
         fresh=not ask(lambda database: tables.has_published(database, store)),
-        records=ask(tables.records),
+        records=ask(partial(tables.records, known=versions)),
         certificates=ask(tables.certificates),
         holdings=tuple(sorted(versions, key=lambda record: (record.key, record.sequence))),
         flags=ask(tables.flags),
