@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from ringgossip._base.passes import rest_after
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.counted import checkpoint_in, checkpoint_of
 from ringgossip.content.extracts import is_extract
@@ -63,6 +64,7 @@ class RetentionRules:
         self._first_rules = context.rules.settings.retention
         self._started = context.started_at
         # Our listed artifacts, so that a pass skips the expired ones; None until a pass needs it.
+        self._changed: dict[ArtifactKey, None] | None = None  # whose terms may be outdated; None for all
         self._own: dict[ArtifactKey, None] | None = None
         self._stuck: dict[RetentionRule, float] = {}  # rule -> since when too few of its names are safe
         self._due = NEVER
@@ -158,6 +160,10 @@ class RetentionRules:
         if record is not None and record.origin == self._name and self._own is not None:
             self._own[record.key] = None
         if record is None or self._concerns_rules(record):
+            if record is None:
+                self._changed = None
+            elif self._changed is not None and record.origin == self._name:
+                self._changed[record.key] = None
             self._due = min(self._due, now + _DELAY)
 
     def _concerns_rules(self, record: Record) -> bool:
@@ -174,12 +180,22 @@ class RetentionRules:
         if not self.may_sign(now):
             self._due = now + _DELAY
             return []
-        listed = self._listed()
+        listed = self._to_judge()
         plan = self._plan(listed)
         self._stuck = {rule: self._stuck.get(rule, now) for rule in plan.stuck}
         if plan.stuck:
             self._due = now + _RETRY  # Copies also become safe without a receipt, when a drained node stays.
+        self._changed = {record.key: None for record in listed if plan.terms[record.key] != record.life}
         return self._sign(listed, plan, now)
+
+    def _to_judge(self) -> list[Record]:
+        """Return our listed records. Of very many, leave out the unchanged ones without a `newest` rule."""
+        if self._own is None or self._changed is None or not rest_after(len(self._own)):
+            return self._listed()
+        kinds = {rule.kind for rule in self._rules.settings.retention if rule.newest is not None}
+        counted = (key for key in self._own if key.kind in kinds) if kinds else ()
+        records = filter(None, map(self._catalog.get, dict.fromkeys(counted) | self._changed))
+        return [record for record in records if not self._catalog.unlisted(record)]
 
     def _plan(self, listed: list[Record]) -> _Plan:
         plan = _Plan(terms={}, expiring={}, stuck=[])
