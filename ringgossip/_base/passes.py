@@ -3,7 +3,7 @@
 Up to `FEW` artifacts, a periodic check simply visits all. Beyond that it does one of three things:
 
 - it rests in proportion to their number (`rest_after`);
-- it gives the same answer for that long (`Survey`), if the answer only informs people;
+- it gives the same answer for that long (`Survey`), if a late answer does no harm;
 - it visits a few at a time, the large ones more often (`Rounds`).
 """
 

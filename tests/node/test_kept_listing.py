@@ -206,6 +206,22 @@ def test_both_names_of_a_rename_come_together_without_events(keep, tmp_path, mon
     assert new in kept.found
 
 
+def test_new_job_gets_a_watch_although_other_programs_have_taken_the_rest(keep, tmp_path, monkeypatch):
+    old_jobs(tmp_path, 20)
+    kept, add_watch = keep(), inotify.add_watch
+    events, limit = kept.tree.events, kept.tree.events.watch_count
+
+    def add_if_possible(fd, path, mask):
+        if path.endswith("running") and events.watch_count >= limit:
+            raise OSError(errno.ENOSPC, "no watches")
+        return add_watch(fd, path, mask)
+
+    monkeypatch.setattr(inotify, "add_watch", add_if_possible)
+    append(tmp_path / "running/x.db")
+    kept.update()
+    assert events.is_watched("running") and events.watch_count < limit
+
+
 def test_replaced_shared_folder_is_listed_again(keep, tmp_path):
     append(tmp_path / "run/top/x.db")
     kept = keep(top=tmp_path / "run/top")

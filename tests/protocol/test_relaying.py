@@ -64,6 +64,9 @@ class Someone:
         origins = dict.fromkeys(record.origin for record in self.holds)
         return {origin: [record for record in self.holds if record.origin == origin] for origin in origins}
 
+    def count(self):
+        return len(self.holds)
+
     def hold(self, record: Record, now: float) -> list[Relayed]:
         self.holds.append(record)
         self.machine.held(record, now)

@@ -43,9 +43,16 @@ class WatchBudget:
         self._limit = int(_SHARE_OF_WATCHES * inotify.max_user_watches()) if limit is None else limit
         self.users: list[FolderEvents] = []
 
+    def exhausted(self) -> None:
+        """Note that the user has no watch left. From now on we reuse ours, and give a tenth of them back."""
+        self._limit = min(self._limit, int(0.9 * self._used()))
+
+    def _used(self) -> int:
+        return sum(user.watch_count for user in self.users)
+
     @property
     def is_spent(self) -> bool:
-        return sum(user.watch_count for user in self.users) >= self._limit
+        return self._used() >= self._limit
 
 
 class Reported(NamedTuple):
@@ -155,6 +162,8 @@ class FolderEvents:
             with self._instance() as fd:
                 descriptor = inotify.add_watch(fd, f"{top}/{folder}", self._mask)
         except OSError as error:
+            if error.errno == errno.ENOSPC:
+                self._budget.exhausted()
             self._warn(top, error)
             self.unwatch(folder)
             return False
@@ -208,4 +217,4 @@ class FolderEvents:
         """Report a limit once. The scan reports a folder that cannot be read."""
         if error.errno in (errno.EMFILE, errno.ENOSPC) and not self._has_warned:
             self._has_warned = True
-            log.warning("changes in %s are found by polling, and so later: %s", top, error.strerror)
+            log.warning("some changes in %s are found later, by polling: %s", top, error.strerror)

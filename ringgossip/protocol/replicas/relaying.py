@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from ringgossip._base.bounded import put_newest
+from ringgossip._base.passes import Survey
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
@@ -78,6 +79,7 @@ class Relaying:
         self._booked = booked  # returns the versions of our own artifacts that a peer is recorded as holding
         self._counted = counted  # the peers that hold any of our own artifacts
         self._interval = interval = context.settings.replicas.compare_interval
+        self._holders = Survey[list[PeerId]]()
         self._number = 0
         self._round_at = context.started_at + interval * context.rng.random()
         # As a holder, per origin: pending updates, when they may be sent, and when our list was last sent.
@@ -172,7 +174,9 @@ class Relaying:
         """Request the full list from counted holders that have long been silent."""
         out: Out = []
         unknown: list[PeerId] = []
-        for holder in self._counted():
+        for holder in self._holders.get(
+            lambda: list(self._counted()), count=self._inventory.count(), now=now
+        ):
             if self._is_unlinked(holder):
                 reported = self._reported.get(holder)
                 if reported is None:
