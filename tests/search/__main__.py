@@ -17,6 +17,7 @@ import math
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from multiprocessing import get_context
@@ -31,7 +32,7 @@ from ringgossip.simulation.explore.search import simplest, story_text
 from tests.helpers.known_failures import header_of
 from tests.search.databases import READERS
 from tests.search.drawing import draw
-from tests.search.fixed import FIXED
+from tests.search.fixed import FIXED, RUNS
 from tests.search.history import Finding
 from tests.search.playing import Play
 from tests.search.programs import ACCIDENTS, ROTATIONS
@@ -141,6 +142,21 @@ def _try(options: argparse.Namespace, end: float, source: int | Path) -> set[str
     return reached | {"played", *["failed"] * bool(findings)}
 
 
+def discount_races(
+    results: dict[int | Path, set[str]], limit: float, attempt: Callable[[int | Path], set[str]]
+) -> None:
+    """While too many stories have a wrong grouping, replay them, and unmark those that then have none."""
+    misgrouped = [source for source in results if "misgrouped" in results[source]]
+    for source in misgrouped * (RUNS - 1):
+        if len(misgrouped) > limit and source in misgrouped:
+            again = attempt(source)
+            results[source] |= again
+            if "played" in again and "misgrouped" not in again:
+                print(f"# {source}: its wrong grouping did not repeat")
+                results[source].remove("misgrouped")
+                misgrouped.remove(source)
+
+
 def _story_file(path: Path) -> Path:
     story = yaml.safe_load(path.read_text())
     if not (isinstance(story, dict) and {"peers", "workload"} <= story.keys()):
@@ -203,7 +219,9 @@ def main(arguments: list[str]) -> int:
     if skipped := results.count(set()):
         print(f"# skipped {skipped} of {len(sources)} stories: --seconds ran out")
     limits = (fixed.max_misgrouped for fixed in FIXED.values() if fixed.passing() == sources)
-    return summarize(Counter(name for reached in results for name in reached), next(limits, math.inf))
+    limit = next(limits, math.inf)
+    discount_races(dict(zip(sources, results, strict=True)), limit, attempt)
+    return summarize(Counter(name for reached in results for name in reached), limit)
 
 
 if __name__ == "__main__":

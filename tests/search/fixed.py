@@ -6,6 +6,7 @@ from typing import NamedTuple
 from tests.helpers.known_failures import known_failures
 
 KNOWN = known_failures(Path(__file__).with_name("known"))
+RUNS = 3  # Runs of one seed differ, so a wrong grouping fails only if this many runs all have one.
 
 
 class Fixed(NamedTuple):

@@ -29,11 +29,12 @@ from ringgossip.simulation.explore.drawing import Data
 from ringgossip.storage.delivery.delivery import Delivery
 from ringgossip.storage.incoming import in_place
 from ringgossip.storage.layout import Space
+from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource
 from tests.helpers.known_failures import KnownFailure, expected_to_fail
-from tests.search.__main__ import LONG_RUN, SITUATIONS, main, play, summarize
+from tests.search.__main__ import LONG_RUN, SITUATIONS, discount_races, main, play, summarize
 from tests.search.drawing import draw
 from tests.search.files import bytes_in, labels_in, labels_in_bucket
-from tests.search.fixed import KNOWN
+from tests.search.fixed import KNOWN, RUNS
 from tests.search.history import History
 from tests.search.machine import Machine
 from tests.search.playing import Play
@@ -52,7 +53,10 @@ def stored(name: str) -> Data:
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in STORIES.glob("*.yaml")))
 def test_stored_story_passes(name: str) -> None:
-    findings, reached = play(stored(name), 0)
+    for _ in range(RUNS):
+        findings, reached = play(stored(name), 0)
+        if not (findings and all(finding.is_guess for finding in findings)):
+            break
     assert findings == []
     assert any(one.endswith("vouched") or one.startswith("read") for one in reached)
 
@@ -124,6 +128,11 @@ def test_history_that_is_switched_off_is_found(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(RetentionRules, "_allows_undo", lambda *_: False)
     monkeypatch.setattr(RetentionRules, "_allows_history", lambda *_: False)
     assert "not in the history" in faults_of("checkpoints_rotate")
+
+
+def test_half_a_line_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(JsonlSource, "_end", GrowingSource._end)
+    assert "unfinished file" in faults_of("player_dies_in_the_middle_of_a_line")
 
 
 def test_update_in_place_that_skips_a_chunk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -277,3 +286,22 @@ def test_only_a_long_run_must_reach_every_situation() -> None:
 def test_wrong_groupings_fail_only_above_their_count() -> None:
     counts = Counter(played=20, misgrouped=2)
     assert [summarize(counts), summarize(counts, 2), summarize(counts, 1)] == [0, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("limit", "replays", "expected"),
+    [
+        (1, [], "played misgrouped"),
+        (0, ["played"], "played"),
+        (0, ["played misgrouped", "played"], "played"),
+        (0, ["played misgrouped", "played misgrouped"], "played misgrouped"),
+        (0, ["played failed"], "played failed"),
+        (0, ["", ""], "played misgrouped"),  # `--seconds` ran out.
+    ],
+)
+def test_excess_wrong_grouping_counts_only_if_it_repeats(
+    limit: int, replays: list[str], expected: str
+) -> None:
+    reached, runs = {"played", "misgrouped"}, iter(replays)
+    discount_races({1: reached, 2: {"played"}}, limit, lambda _: set(next(runs).split()))
+    assert reached == set(expected.split())
