@@ -122,7 +122,11 @@ class Stopping:
             what = f"the last state of {names_text(sorted(left))}"
             emit(f"leaving, and no other node holds {what}: keep {keep}", "warning")
         if sent := sorted(bare - left):  # This is normal when a whole cluster stops.
-            emit(f"leaving, and the nodes that received {names_text(sent)} are gone or leaving too", "info")
+            why = "they are busy, gone or leaving too"
+            emit(
+                f"leaving before the nodes that received {names_text(sent)} have confirmed them: {why}",
+                "info",
+            )
         if few := [
             f"{one['artifact']} ({one['copies']} of {one['wanted']})" for one in below if one["copies"]
         ]:

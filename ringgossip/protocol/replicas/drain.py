@@ -9,11 +9,14 @@
 - Every stop is a drain, by default a *brief* one: one copy is enough, and our own versions go first. A stop
   has no second try, so it also waits for an expected receiver of what is unsent, and until a node that wants
   our latest changes has them.
-- A stop has only seconds. Of very many versions that enough nodes have announced, it covers a sample.
+- A stop has only seconds. Of very many versions that enough nodes have announced, it covers a sample, and
+  the rest only if those nodes do not confirm that sample.
 """
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
+from functools import cache
+from itertools import filterfalse, islice
 from typing import Final, NamedTuple
 
 from ringgossip._base.passes import rest_after
@@ -83,6 +86,19 @@ class _Item:
     without_room: dict[PeerId, None] = field(default_factory=dict)  # They declined for their disk or quota.
     offered_at: float = -NEVER
 
+    @property
+    def awaits_answer(self) -> bool:
+        """Whether its holders have yet to be asked, or one of them still has time to answer."""
+        return self.expected_at_first is None or any(peer not in self.answers for peer in self.asked)
+
+
+class _Group(NamedTuple):
+    """Versions with the same announced copies, of which a stop covers only a sample."""
+
+    holders: tuple[PeerId, ...]
+    sample: list[Record]
+    rest: list[Record]
+
 
 @dataclass(slots=True)
 class _Run:
@@ -95,6 +111,7 @@ class _Run:
     awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
     items: dict[bytes, list[_Item]] = field(default_factory=dict)  # by key hash
     recount: Deadlines = field(default_factory=Deadlines)  # by key hash
+    sampled: list[_Group] = field(default_factory=list)
     # Each of these four is a subset of the one before.
     short: dict[_Item, None] = field(default_factory=dict)  # too few copies
     pending: dict[_Item, None] = field(default_factory=dict)  # more are possible
@@ -223,21 +240,62 @@ class Drain:
 
         Asking the trainer to pledge each of 200,000 old files would use up the time for the last games. A
         version is left out if enough linked members that stay have announced exactly that version, and a
-        sample of the others that they hold is covered. So a holder that has just died still fails the stop.
+        sample of the others that they hold is covered. `run.sampled` keeps what is left out.
         """
         covered = []
-        groups: dict[tuple[str, bool, tuple[PeerId, ...]], list[Record]] = {}
-        for record in held:
-            holders = tuple(self._context.replica_map.holders(record))
-            groups.setdefault((record.kind, self._is_own(record), holders), []).append(record)
-        for (kind, _, holders), records in groups.items():
-            staying = self._placement.staying(filter(self._context.dialing.linked, holders))
-            copies = self._placement.on_nodes(records[0], staying)
-            target = max(1, min(self._wanted(records[0]), self._placement.max_copies(kind)))
-            is_announced = are_enough(self._purpose(run, records[0]), copies, target=target)
-            covered += records[-_SAMPLE:] if is_announced else records
-        covered.reverse()
+        run.sampled = []
+        for holders, records in self._by_copies(run, held):
+            latest_first = reversed(records)
+            if self._would_suffice(run, records[0], holders):
+                sample = list(islice(filterfalse(self._is_exempt, latest_first), _SAMPLE))
+                covered += sample
+                if rest := list(latest_first):
+                    run.sampled.append(_Group(holders, sample, rest))
+            else:
+                covered += latest_first
         return sorted(covered, key=lambda record: not self._is_own(record))
+
+    def _by_copies(self, run: _Run, held: list[Record]) -> list[tuple[tuple[PeerId, ...], list[Record]]]:
+        """Group the versions whose announced copies count alike; return each group after its holders."""
+        context, placement = self._context, self._placement
+        staying = cache(placement.staying)
+        groups: dict[tuple[tuple[PeerId, ...], Hashable], list[Record]] = {}
+        for record in held:
+            holders = tuple(context.replica_map.holders(record))
+            # A trainer may want some of our games, and hold the others only as a backup.
+            roles = () if run.is_brief else tuple(placement.on_nodes(record, staying(holders)))
+            is_newest = context.catalog.get(record.key) == record
+            traits = record.kind, self._is_own(record), is_newest, roles, self._in_bucket(record)
+            groups.setdefault((holders, traits), []).append(record)
+        return [(holders, records) for (holders, _), records in reversed(groups.items())]
+
+    def _in_bucket(self, record: Record) -> Holder:
+        return self._placement.bucket.evidence(record, is_exact=True)
+
+    def _would_suffice(self, run: _Run, record: Record, holders: Iterable[PeerId]) -> bool:
+        """Return whether a version needs no other copies than the bucket's and those of these members."""
+        staying = self._placement.staying(filter(self._context.dialing.linked, holders))
+        copies = [*self._placement.on_nodes(record, staying), Copy(BUCKET, self._in_bucket(record))]
+        target = max(1, min(self._wanted(record), self._placement.max_copies(record.kind)))
+        return are_enough(self._purpose(run, record), copies, target=target)
+
+    def _cover_unconfirmed(self, run: _Run, now: float) -> None:
+        """Cover the rest of each group whose holders have failed to confirm its sample.
+
+        The trainer has just died, or is stopping too. Another node then takes the sample, which makes none
+        of the other versions safe.
+        """
+        has_time = now < min(run.deadlines.values())
+        groups, run.sampled = run.sampled, []
+        for group in groups:
+            items = [item for record in group.sample for item in run.items[record.key.hash]]
+            is_open = has_time and any(item in run.pending and item.awaits_answer for item in items)
+            confirming = (peer for peer in group.holders if _has_confirmed(peer, items))
+            if is_open or self._would_suffice(run, group.rest[0], confirming):
+                run.sampled.append(group)
+            else:
+                for record in group.rest:
+                    self._cover(run, record.key, now)
 
     def _cover(self, run: _Run, key: ArtifactKey, now: float) -> None:
         """Replace the items of an artifact by the versions that we hold now."""
@@ -592,6 +650,8 @@ class Drain:
             for item in run.items[due[1]]:
                 self._count(run, item, now)
         out += self._send_questions(run)
+        if now >= min(run.tick_at, *run.deadlines.values()) or not run.pending:
+            self._cover_unconfirmed(run, now)
         if now >= run.tick_at:
             offers, handed_over = self._handover.advance(now)
             run.copied.update(filter(None, map(self._context.versions.visible, handed_over)))
@@ -642,6 +702,11 @@ class Drain:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._stays_at if self._run is None else self._run.wake_at
+
+
+def _has_confirmed(peer: PeerId, items: Iterable[_Item]) -> bool:
+    """Return whether a holder has pledged some of these versions, and refused none."""
+    return {item.answers[peer] for item in items if peer in item.answers} == {True}
 
 
 def _in_order(run: _Run, items: Iterable[_Item]) -> list[_Item]:
