@@ -231,3 +231,16 @@ def test_replaced_shared_folder_is_listed_again(keep, tmp_path):
     append(tmp_path / "run/top/z.db")
     kept.update(0)
     assert kept.found.keys() == {"y.db", "z.db"}
+
+
+def test_folder_is_listed_again_soon_after_a_passing_error(keep, tmp_path, monkeypatch):
+    append(tmp_path / "job/x.db")
+    kept = keep()
+    kept.update(IDLE_POLL_INTERVAL)
+    monkeypatch.setattr(tree, "_SLICE", 0)  # In a large folder, the sweep takes minutes to come by.
+    with clock.use(kept), mock.patch("os.scandir", side_effect=OSError(errno.EMFILE, "too many open files")):
+        kept.tree.listing.check("job", relist=True)
+    kept.update(0)
+    assert "job" in kept.skipped[0]
+    kept.update(IDLE_POLL_INTERVAL)
+    kept.assert_current()

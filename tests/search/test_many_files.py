@@ -14,6 +14,7 @@ from waiting import until_async
 from ringgossip._base import passes
 from ringgossip.node.monitoring import artifact_counts
 from ringgossip.node.sharing import backlog, tree
+from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.protocol.replicas import repair
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.storage.store import Store
@@ -161,3 +162,83 @@ async def test_counts_follow_a_withdrawal_and_warn_before_the_limit(start, a, b)
         await trio.sleep(5)
         assert a.peer.listed_here == b.peer.listed_here == (31, 31)
         assert "many_artifacts" not in problems(b)
+
+
+@pair
+async def test_holder_covers_only_a_sample_when_it_stops(start, a, b):
+    await fill(a, b, range(100))
+    await trio.sleep(10)
+    with mock.patch.object(Drain, "_cover", autospec=True, side_effect=Drain._cover) as cover:
+        assert await b.peer.hand_over() == []
+    assert cover.call_count < 50
+
+
+@on(
+    a={"share": [GAMES], "copies": 1, "drain_seconds": 60},
+    b={"deliver": [GAMES], "copies": 1},
+    c={"want": [], "copies": 1},
+)
+async def test_stop_hands_over_everything_if_the_holder_does_not_confirm_the_sample(start, a, b, c):
+    await c.stop()
+    await fill(a, b, range(60))
+    await start(c)
+    await trio.sleep(20)
+    assert c.peer.listed_here == (60, 0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(b.peer.hand_over)  # Neither has heard that the other is leaving.
+        assert await a.peer.hand_over() == []
+    assert c.peer.listed_here == (60, 60)
+
+
+@pair
+async def test_withdrawn_files_are_no_sample(start, a, b):
+    await fill(a, b, range(5))
+    await fill(a, b, range(5, 40))
+    for job in range(5, 40):
+        await a.peer.withdraw(f"games/a/{job}/games.jsonl")
+    await trio.sleep(10)
+    with mock.patch.object(Drain, "pledged"):  # The holder has frozen.
+        assert len(await a.peer.hand_over()) == 5
+
+
+@pair
+async def test_file_whose_folder_is_away_for_a_moment_is_not_forgotten(start, a, b):
+    examine, job, away = Scanner.examine, a.work / "games/job", a.work / "away"
+
+    def examine_while_away(*arguments):
+        job.rename(away)
+        try:
+            return examine(*arguments)
+        finally:
+            away.rename(job)
+
+    await trio.sleep(5)
+    play(a, "job")
+    with mock.patch.object(Scanner, "examine", examine_while_away):
+        await trio.sleep(2)
+    assert not (await a.peer.drain(60)).unpublished
+    assert b.peer.listed_here == (1, 1)
+
+
+@on(
+    a={"share": [GAMES], "copies": 1, "retention": [GAMES | {"match": "brief*/*", "seconds": 60}]},
+    b={"deliver": [GAMES], "copies": 1},
+    c={"want": [], "copies": 1},
+)
+async def test_counts_follow_new_renamed_and_expired_files_on_every_node(start, a, b, c):
+    async def assert_true_after(seconds):
+        await trio.sleep(seconds)
+        peers = [machine.peer for machine in (a, b, c)]
+        assert [peer.listed_here for peer in peers] == [
+            artifact_counts.ArtifactCounts(peer.monitor._engine).listed_here() for peer in peers
+        ]
+
+    with mock.patch.object(passes, "_REST", 1000.0):
+        await fill(a, b, range(25))
+        await assert_true_after(10)
+        await fill(a, b, ["brief"])
+        await assert_true_after(10)
+        (a.work / "games/0").rename(a.work / "games/done")
+        await assert_true_after(20)
+        await assert_true_after(200)
+    assert len(c.peer.artifacts("games", name="brief/games.jsonl")) == 0

@@ -134,8 +134,8 @@ class Listing:
     def check(self, path: str, *, relist: bool = False) -> None:
         """Compare a path with the disk, and note the differences in `changes`.
 
-        A folder is listed if its times have changed, or with `relist`. That finds the children which have
-        come, gone or been replaced, at any depth, but not a write to one that stays.
+        A folder is listed if its times have changed, after an error, or with `relist`. That finds the
+        children which have come, gone or been replaced, at any depth, but not a write to one that stays.
         """
         self._check(path, relist)
         while self._pending:
@@ -144,9 +144,11 @@ class Listing:
     def poll(self, path: str) -> None:
         """Like `check`, but leave the children of a folder to its events: it may have 100,000."""
         folder = self._folders.get(path)
-        with suppress(OSError):
-            if folder and self.has_events(path) and os.lstat(f"{self.top}/{path}").st_ino == folder.inode:
-                return
+        # No event reports the end of an I/O error, or of a lack of descriptors.
+        if folder and not folder.error and self.has_events(path):
+            with suppress(OSError):
+                if os.lstat(f"{self.top}/{path}").st_ino == folder.inode:
+                    return
         self.check(path)
 
     def prefer(self, path: str) -> None:
@@ -246,7 +248,7 @@ class Listing:
             self.changes[path] = Change(signature.inode, signature.ctime, is_new=not folder.state)
             folder.state = hash(signature)
             folder.racy_until = now + signature.tick / 1e9
-        if relist or folder.racy_until is not None:
+        if relist or folder.error or folder.racy_until is not None:
             self._list(path, folder)
         if folder.racy_until is not None and now >= folder.racy_until:
             folder.racy_until = None

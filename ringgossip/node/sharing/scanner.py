@@ -24,7 +24,7 @@ from ringgossip.node.sharing.skipped import EMPTY_FOLDER
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.sqlite_files import JOURNALS, is_database_file
+from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, JOURNALS, is_database_file
 from ringgossip.storage.snapshots.file_events import file_events
 
 _MAX_CANDIDATES: Final = 64  # Thousands of new files settle, so that reading them delays no scan.
@@ -48,6 +48,9 @@ class Scanner(Marks):
         self.folders = FoundFolders(share, self._is_delivered)
         self.left_out: dict[str, str] = {}  # empty folders and symlinks to folders, each with the reason
         self.odd = OddGames()
+        # Listed files that `examine` did not find. If their folder was only moved away for a moment, the
+        # listing never sees a change, so the next scan has to examine them unprompted.
+        self.vanished: list[str] = []
         self.active_folders: list[str] = []  # where models were last saved, the latest first
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
@@ -84,6 +87,7 @@ class Scanner(Marks):
         findings, selection = self._kept, self.selection
         self.top = findings.top = listing.top
         self.left_out = findings.left_out
+        self.vanished = []
         found = {}
         for name in names:
             findings.forget(name)
@@ -98,7 +102,12 @@ class Scanner(Marks):
     def _examine(self, listing: Listing, name: str) -> Signature | None:
         has_journal = any(listing.has_file(name + suffix) for suffix in JOURNALS)
         if listing.has_file(name):
-            return self._kept.examine(name, is_link=listing.is_link(name), has_journal=has_journal)
+            is_link = listing.is_link(name)
+            signature = self._kept.examine(name, is_link=is_link, has_journal=has_journal)
+            is_explained = is_link or name in self._kept.skipped or name in self.odd.empty
+            if signature is None and not is_explained and not name.endswith(JOURNAL_SUFFIXES):
+                self.vanished.append(name)
+            return signature
         if error := listing.error_of(name):
             self._kept.skip(name, f"it cannot be read: {error}")
         elif listing.is_empty_folder(name):

@@ -116,7 +116,7 @@ class PartialScans:
         """With `is_first`, examine all files of the listing."""
         attempts = self._attempts
         names = list(attempts.settling.seen) if is_first else attempts.settling.to_examine()
-        names += attempts.stray_wals.names
+        names += attempts.stray_wals.names + attempts.scanner.vanished
         names += islice(self._skipped, None if self._retries_all else _MAX_RETRIED)
         self._retries_all = False
         scan = await attempts.workers.call(partial(self._scan, self.events.take(), names, is_first))
