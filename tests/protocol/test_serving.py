@@ -353,3 +353,14 @@ def test_stop_sends_its_last_games_to_the_trainer_before_a_backup() -> None:
     out = hear(machine, A, GetChunks(1, GAMES.root, (0, 2, 4), priority=CRITICAL))
     out += hear(machine, C, GetChunks(1, GAMES.root, (7, 5, 3)))
     assert [who for who, _ in serve(machine, out, 9)] == [A, C, C, C, A, A]
+
+
+@pytest.mark.parametrize(("size", "levels"), [(100, 1), (30_000, 2), (60_000, 3)])
+def test_tiny_files_of_a_drain_are_equally_urgent(size: int, levels: int) -> None:
+    """Only chunks of one level may be in flight together."""
+    records = [ORIGIN.record(manifest_of(1, name, size), name) for name in "abcd"]
+    machine = serving(*records)
+    machine.give_first([record.root for record in records], 0.0)
+    for request, record in enumerate(records, 1):
+        hear(machine, A, GetChunks(request, record.root, (0,), priority=CRITICAL))
+    assert len({wanted.level for wanted in machine._requesters[A].queue}) == levels

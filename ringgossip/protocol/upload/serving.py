@@ -19,7 +19,7 @@ from ringgossip._base.bit_set import BitSet, set_of
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import Budget
-from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
+from ringgossip.content.chunks import HASH_BYTES, TINY_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import PAGE_BYTES
 from ringgossip.content.record import Record
 from ringgossip.content.runs import MAX_RUN_BYTES
@@ -555,7 +555,7 @@ class Serving:
 
         An empty `roots` ends the drain.
         """
-        places = {root: place - len(roots) for place, root in enumerate(roots)}
+        places = self._places_of(roots)
         if places == self._draining:
             return []
         self._draining = places
@@ -564,6 +564,22 @@ class Serving:
                 wanted.drained = self._place_in_drain(wanted)
             requester.queue.sort(key=order_of)
         return self._grant(now)
+
+    def _places_of(self, roots: Sequence[bytes]) -> dict[bytes, int]:
+        """Number these roots below zero. Neighbours share a number while they are tiny together.
+
+        Nothing is sent while a lower number is in flight, so a thousand small files would go one at a time.
+        """
+        places: dict[bytes, int] = {}
+        shared, room = 0, -1
+        for place, root in enumerate(roots, -len(roots)):
+            record = self._inventory.complete(root)
+            size = 0 if record is None else record.size
+            if size > room:
+                shared, room = place, TINY_BYTES
+            places[root] = shared
+            room -= size
+        return places
 
     def _place_in_drain(self, wanted: Wanted) -> int:
         """A stop's last games are a few chunks for their trainer, and maybe a whole file for a backup."""
