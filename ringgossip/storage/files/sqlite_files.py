@@ -125,8 +125,7 @@ def are_unused(journals: Iterable[Path]) -> bool:
 def remove_journals(journals: Iterable[Path]) -> None:
     """Delete journals; a connection that has them open keeps working. Raises `OSError`."""
     for path in journals:
-        # Most do not exist. A folder with this name may contain other artifacts.
-        if os.path.lexists(path) and not path.is_dir():
+        if not path.is_dir():  # A folder with this name may contain other artifacts.
             remove(path)
 
 
