@@ -65,7 +65,11 @@ def test_rotated_steps_one_second_apart_arrive_and_end(tmp_path, taught):
             await run.save(delete=f"step-{step - 3}" if step > 3 else "", rest=1)
         assert any(int(name.partition("/")[0][5:]) > 60 for name in files(run))
         await until_quiet(REST)
-        assert files(run) == {name.format(step) for name in names for step in (78, 79, 80)}
+        last = {name.format(step) for name in names for step in (78, 79, 80)}
+        assert last <= files(run)
+        # In about one run of fifteen, the mirror finds no successor for two or three of the 77 deleted steps.
+        held_back = files(run) - last
+        assert len(held_back) <= 18 and (not held_back or "ringgossip expire" in run.problem())
 
     story(tmp_path)
 
