@@ -190,6 +190,21 @@ async def test_drain_names_a_leftover_that_was_never_published(start: Start, a, 
 
 
 @on(a=MIRROR, b=PLAYER)
+async def test_leftover_is_still_named_after_a_pin_of_the_published_version(start: Start, a, b) -> None:
+    await train(a, "published")
+    await a.stop(cleanly=True)
+    last(a).write_text("trained elsewhere")
+    os.utime(last(a), (1, 1))
+    await start(a)
+    await until_quiet()
+    await a.peer.pin(f"models/{a.peer.name}/{last(a).name}")
+    await until_quiet()
+    status = a.peer.status()
+    assert (await a.peer.drain(30)).unpublished == (str(last(a)),)
+    assert "is a leftover" in str(status)
+
+
+@on(a=MIRROR, b=PLAYER)
 async def test_restored_checksum_is_not_sent_with_the_newest_model(start: Start, a, b) -> None:
     async def train_with_checksum(text: str) -> str:
         await train(a, text)

@@ -136,13 +136,22 @@ class ShareRecords:
             if seen is None or not seen.preexisting:
                 del self._leftovers[name]
 
-    def unpublished_leftovers(self) -> Iterator[str]:
-        """Yield the leftovers that may exist only here. The user has rejected those that were rolled back."""
+    def _unresolved_leftovers(self) -> Iterator[tuple[str, Record]]:
+        """Yield each leftover's file with our record of its name, unless the user has decided since.
+
+        A save, a `publish`, a rollback and a withdrawal are such decisions. A pin is not, although it signs
+        a new record too.
+        """
         for name, (file, then) in self._leftovers.items():
             record = self.listed(name)
-            if record is None or record.root != then.root or is_rollback(record):
-                continue
-            if record.stamp != LEFTOVER_STAMP:  # With that stamp, the record is of the leftover itself.
+            if record is not None and (record.root, record.stamp) == (then.root, then.stamp):
+                yield file, record
+
+    def unpublished_leftovers(self) -> Iterator[str]:
+        """Yield the leftovers that may exist only here. The user has rejected those that were rolled back."""
+        for file, record in self._unresolved_leftovers():
+            # With `LEFTOVER_STAMP`, the record is of the leftover itself.
+            if record.stamp != LEFTOVER_STAMP and not is_rollback(record):
                 yield file
 
     def in_pieces(self) -> set[str]:
@@ -356,16 +365,11 @@ class ShareRecords:
         self._core.backdate(record, since)
 
     def problems(self) -> list[Problem]:
-        """Return a warning for each outdated file from startup that differs from the current version.
-
-        This also forgets the leftovers whose record has changed or ended since.
-        """
+        """Return a warning for each outdated file from startup that differs from the current version."""
         lines = []
-        for name, (file, record) in list(self._leftovers.items()):
-            current = self._query.latest(record.kind, name)
-            if self._record(name) != record or self._query.unlisted(record):
-                del self._leftovers[name]
-            elif current is not None and (current.root != record.root or record.stamp != LEFTOVER_STAMP):
+        for file, record in self._unresolved_leftovers():
+            current = self._query.latest(record.kind, record.name)
+            if current is not None and (current.root != record.root or record.stamp != LEFTOVER_STAMP):
                 # With `LEFTOVER_STAMP`, the record is of the leftover itself, ranked below all others, so the
                 # roots show whether it differs. Any other record is one that it did not displace.
                 lines.append(
