@@ -97,7 +97,7 @@ class ScriptedMirror:
         marks.being_written = set(self._open)
         marks.without_writer = self._files.keys() - self._open
         marks.may_be_logs = {name for name in self._files if not name.endswith(".pt")}
-        for batch in self.saves.scanned(self._settling.finished(self._files, self._now), self._now):
+        for batch in self.saves.scanned(self._settling.process_scan(self._files, self._now), self._now):
             self._publish(batch.names)
 
     def _publish(self, names: list[str]) -> None:

@@ -35,7 +35,7 @@ class Folder(Marks):
         """Return how long after its save each file was published."""
         delays = {}
         for _ in range(int(seconds / SCAN)):
-            for name in self.settling.finished(self.files, self.now):
+            for name in self.settling.process_scan(self.files, self.now):
                 self.settling.seen[name].done = self.files[name]
                 delays[name] = self.now - self.files[name].mtime / 1e9
             self.now += SCAN
@@ -151,6 +151,6 @@ def test_extra_scans_do_not_confirm_a_mark() -> None:
     folder.is_marked = lambda *_: True
     folder.save("checkpoint-1/")
     scans = [
-        folder.settling.finished(folder.files, 0, is_extra=extra) for extra in (True, False, True, False)
+        folder.settling.process_scan(folder.files, 0, is_extra=extra) for extra in (True, False, True, False)
     ]
     assert scans == [[], [], [], ["checkpoint-1/"]]

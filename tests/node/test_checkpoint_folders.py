@@ -45,7 +45,7 @@ class Mirror:
             self._now += pause
             found, _ = self.scanner.scan(settling.seen)
             settling.unfinished = self._completion.scanned(self.scanner.folders.found, settling.seen)
-            ready = settling.finished(found, self._now)
+            ready = settling.process_scan(found, self._now)
         for name in ready:
             settling.seen[name].done = found[name]
         return set(ready)

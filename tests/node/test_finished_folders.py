@@ -30,7 +30,7 @@ class Watched:
 
     def ready(self, now: float) -> list[str]:
         found, self.skipped = self.folder.scanner.scan(self.folder.settling.seen)
-        return self.folder.settling.finished(found, now)
+        return self.folder.settling.process_scan(found, now)
 
 
 def test_folder_is_finished_after_the_settle_time(tmp_path: Path) -> None:

@@ -144,7 +144,7 @@ def test_large_file_that_is_closed_after_each_write_is_rarely_hashed(evidence: E
     settling, count = Settling(ShareFolder(kind="files", folder=Path("/shared")), Marks()), 0
     settling.scanner.closed = {"log"}
     for now in range(3600):
-        if settling.finished({"log": Signature(10**9 + now // 10, 0, 0, 1)}, now):
+        if settling.process_scan({"log": Signature(10**9 + now // 10, 0, 0, 1)}, now):
             seen = settling.seen["log"]
             seen.done, seen.evidence = seen.signature, evidence
             if seen.reading.thorough:

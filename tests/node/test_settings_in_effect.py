@@ -158,12 +158,16 @@ async def test_min_interval_limits_republishing_of_a_shared_file(
     folder = SharedFolder(share, publish, None, None, config.min_interval_seconds)  # type: ignore[arg-type]
     now = trio.current_time()
     still = {"a.pth": Signature(10, 5, 5, 1)}
-    folder.settling.finished(still, now - 6.0)
-    assert folder.settling.finished(still, now) == ["a.pth"]
+    folder.settling.process_scan(still, now - 6.0)
+    assert folder.settling.process_scan(still, now) == ["a.pth"]
     await folder.attempts.publish(still)
     changed = {"a.pth": Signature(10, 5, 7, 2)}
-    assert folder.settling.finished(changed, now + 1.0) == folder.settling.finished(changed, now + 19.0) == []
-    assert folder.settling.finished(changed, now + 21.0) == ["a.pth"]
+    assert (
+        folder.settling.process_scan(changed, now + 1.0)
+        == folder.settling.process_scan(changed, now + 19.0)
+        == []
+    )
+    assert folder.settling.process_scan(changed, now + 21.0) == ["a.pth"]
     assert published == ["a.pth"]
 
 

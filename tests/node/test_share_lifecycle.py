@@ -150,7 +150,7 @@ RENAMED = Signature(10, 1, 3, 77)
 def test_what_counts_as_a_rename(kind: str, scans: list[dict[str, Any]], pending: dict[str, str]) -> None:
     folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared"), settle_seconds=0), None, None, None)
     for now, found in enumerate(scans):
-        for name in folder.settling.finished(found, now):
+        for name in folder.settling.process_scan(found, now):
             folder.settling.seen[name].done = found[name]
     assert folder.settling.renames.pending == pending
 
@@ -243,13 +243,13 @@ async def test_restart_does_not_undo_a_rollback(
                 assert await content(bob, "best.pth", newer_than=sequence) == body
             await alice.rollback("models", "best.pth", to=1)
             assert await content(bob, "best.pth", newer_than=2) == b"good"
-        judged, finished = [], Settling.finished
+        judged, finished = [], Settling.process_scan
 
         def note(settling: Settling, found: Any, now: float, **how: Any) -> list[str]:
             judged.extend(name for name, seen in settling.seen.items() if seen.done)
             return finished(settling, found, now, **how)
 
-        monkeypatch.setattr(Settling, "finished", note)
+        monkeypatch.setattr(Settling, "process_scan", note)
         async with start("alice", bob, share, retention=retention) as alice:
             await until_async(lambda: judged)
             assert await content(alice, "best.pth") == b"good"

@@ -50,10 +50,10 @@ def shared_folder(kind: str = "models") -> SharedFolder:
 def test_unchanged_file_is_published_after_the_settle_time() -> None:
     folder = shared_folder()
     growing, still = {"a.pth": Signature(10, 5, 5, 1)}, {"a.pth": Signature(20, 6, 6, 1)}
-    assert folder.settling.finished(growing, 0.0) == []
-    assert folder.settling.finished(still, 4.0) == []
-    assert folder.settling.finished(still, 8.9) == []
-    assert folder.settling.finished(still, 9.0) == ["a.pth"]
+    assert folder.settling.process_scan(growing, 0.0) == []
+    assert folder.settling.process_scan(still, 4.0) == []
+    assert folder.settling.process_scan(still, 8.9) == []
+    assert folder.settling.process_scan(still, 9.0) == ["a.pth"]
 
 
 def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
@@ -62,7 +62,7 @@ def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
     folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
 
     def look(now: float) -> list[str]:
-        return folder.settling.finished(folder.scanner.scan(folder.settling.seen)[0], now)
+        return folder.settling.process_scan(folder.scanner.scan(folder.settling.seen)[0], now)
 
     (tmp_path / "written.pth").write_bytes(b"half")
     (tmp_path / "whole.tmp").write_bytes(b"all")
@@ -85,7 +85,7 @@ def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path)
         # As if the rename had come within the clock tick of the last write: ctime is not after mtime.
         os.utime(path, (2**32, 2**32))
         scans = (folder.scanner.scan(folder.settling.seen)[0] for _ in range(2))
-        return [name for found in scans for name in folder.settling.finished(found, 0.0)]
+        return [name for found in scans for name in folder.settling.process_scan(found, 0.0)]
 
     path.write_bytes(b"first")
     assert two_scans() == []
@@ -104,12 +104,12 @@ def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path)
 def test_published_file_is_published_again_only_when_it_changes() -> None:
     folder = shared_folder()
     first, second = {"a.pth": Signature(10, 5, 6, 1)}, {"a.pth": Signature(10, 5, 7, 2)}
-    folder.settling.finished(first, 0.0)
-    assert folder.settling.finished(first, 5.0) == ["a.pth"]
+    folder.settling.process_scan(first, 0.0)
+    assert folder.settling.process_scan(first, 5.0) == ["a.pth"]
     folder.settling.seen["a.pth"].done = first["a.pth"]
-    assert folder.settling.finished(first, 100.0) == []
-    assert folder.settling.finished(second, 101.0) == []
-    assert folder.settling.finished(second, 106.0) == ["a.pth"]
+    assert folder.settling.process_scan(first, 100.0) == []
+    assert folder.settling.process_scan(second, 101.0) == []
+    assert folder.settling.process_scan(second, 106.0) == ["a.pth"]
 
 
 def test_a_live_database_is_due_at_once_and_then_when_its_wal_changes() -> None:
@@ -118,10 +118,10 @@ def test_a_live_database_is_due_at_once_and_then_when_its_wal_changes() -> None:
         {"games.db": Signature(10, 5, 5, 1).with_wal(Signature(7, 5, 5, 2))},
         {"games.db": Signature(10, 5, 5, 1).with_wal(Signature(9, 6, 6, 2))},
     )
-    assert folder.settling.finished(before, 0.0) == ["games.db"]
+    assert folder.settling.process_scan(before, 0.0) == ["games.db"]
     folder.settling.seen["games.db"].done = before["games.db"]
-    assert folder.settling.finished(before, 1.0) == []
-    assert folder.settling.finished(after, 2.0) == ["games.db"]
+    assert folder.settling.process_scan(before, 1.0) == []
+    assert folder.settling.process_scan(after, 2.0) == ["games.db"]
 
 
 def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
@@ -152,13 +152,13 @@ async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_c
     now = trio.current_time()
     for number, rest in enumerate((2.25, 30.0, 210.0)):
         look = {"games.db": Signature(number, 0, 0, 0)}
-        assert folder.settling.finished(look, now) == ["games.db"]
+        assert folder.settling.process_scan(look, now) == ["games.db"]
         await folder.attempts.publish(look)
         again, now = {"games.db": Signature(number + 1, 0, 0, 0)}, trio.current_time() + rest
-        if folder.settling.finished(again, now - 0.2):  # in case the followed pages suffice
+        if folder.settling.process_scan(again, now - 0.2):  # in case the followed pages suffice
             await folder.attempts.publish(again)
         assert len(results) == 2 - number
-        assert folder.settling.finished(again, now - 0.1) == []
+        assert folder.settling.process_scan(again, now - 0.1) == []
 
 
 @pytest.mark.trio
@@ -172,7 +172,7 @@ async def test_cooldown_of_a_voided_pass_follows_its_cost(autojump_clock) -> Non
 
     folder = SharedFolder(ShareFolder(kind="games", folder=Path("/shared")), publish, None, lambda _: None)
     scan = {"games.db": Signature(1, 0, 0, 0)}
-    folder.settling.finished(scan, trio.current_time())
+    folder.settling.process_scan(scan, trio.current_time())
     await folder.attempts.publish(scan)
     pacer = folder.settling.pacers["games.db"]
     assert [pacer.may_pass(trio.current_time() + later) for later in (2.2, 2.3)] == [False, True]
@@ -185,16 +185,18 @@ async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autoju
 
     events, look = [], {"a.pth": Signature(1, 1, 1, 1)}
     folder = SharedFolder(ShareFolder(kind="models", folder=Path("/shared")), publish, None, events.append)
-    folder.settling.finished(look, trio.current_time())
+    folder.settling.process_scan(look, trio.current_time())
     await folder.attempts.publish(look)
     assert (events, folder.settling.refused) == ([], {"a.pth": "the token has expired"})
-    assert folder.settling.finished(look, trio.current_time() + 10) == ["a.pth"]
+    assert folder.settling.process_scan(look, trio.current_time() + 10) == ["a.pth"]
 
 
 @pytest.mark.parametrize("kind", ["models", "files"])
 def test_growing_file_is_published_as_files_and_otherwise_reported(kind: str) -> None:
     folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, lambda _: None)
-    ready = [folder.settling.finished({"log": Signature(now, now, now, 1)}, float(now)) for now in range(40)]
+    ready = [
+        folder.settling.process_scan({"log": Signature(now, now, now, 1)}, float(now)) for now in range(40)
+    ]
     assert (ready[-1], list(folder.settling.skipped(9))) == (
         (["log"], []) if kind == "files" else ([], ["log"])
     )

@@ -41,14 +41,14 @@ _COLLECTOR_POLLS = 60  # The collector is a process, so it needs real time: half
 
 def _counting_early_finishes(history: History) -> AbstractContextManager[object]:
     """No file or command shows whether a model has skipped its settle time."""
-    finished = EarlyFinish.finished
+    finished = EarlyFinish.process_scan
 
     def counted(*arguments: object) -> set[str]:
         names = finished(*arguments)
         history.reached["model finished early"] += len(names)
         return names
 
-    return patch.object(EarlyFinish, "finished", counted)
+    return patch.object(EarlyFinish, "process_scan", counted)
 
 
 class Play(logging.Handler):

@@ -447,7 +447,7 @@ def test_voided_pass_is_repeated_once_when_the_writer_pauses() -> None:
     pacer = settling.pacers["a.db"] = SnapshotPacer()
 
     def is_tried(now: float, mtime: int) -> bool:
-        return bool(settling.finished({"a.db": Signature(1, mtime, mtime, 1)}, now))
+        return bool(settling.process_scan({"a.db": Signature(1, mtime, mtime, 1)}, now))
 
     pacer.passed(30.0, 30.0, failed=True)
     pacer.refused()

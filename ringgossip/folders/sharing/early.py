@@ -107,7 +107,9 @@ class EarlyFinish:
         """Return the files whose trials are under way."""
         return list(self._trials)
 
-    def finished(self, found: Mapping[str, Signature], changes: Mapping[str, Change], now: float) -> set[str]:
+    def process_scan(
+        self, found: Mapping[str, Signature], changes: Mapping[str, Change], now: float
+    ) -> set[str]:
         """Process one scan, and return the changed files that need not settle.
 
         `found` has at least the files that are `on_trial`, and those in the folder of each whole change.

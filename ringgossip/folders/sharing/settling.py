@@ -289,7 +289,7 @@ class Settling:
             remedy = "lower `settle_seconds`, or share a growing file with `kind: files`"
         return f"it is never unchanged for {self.share.settle_seconds:g} s; {remedy}"
 
-    def finished(
+    def process_scan(
         self,
         found: Mapping[str, Signature],
         now: float,
@@ -347,7 +347,7 @@ class Settling:
         # and files named like it would have to settle.
         names = (name for name in (*beside, *self._early.on_trial()) if name in self.seen)
         present = {name: self.seen[name].signature for name in names if name not in self._leaving}
-        return self._early.finished(present, changes, now)
+        return self._early.process_scan(present, changes, now)
 
     def _forget_gone(self, found: Mapping[str, Signature], missing: Iterable[str]) -> None:
         """Drop the state of the `missing` files, after checking whether they were renamed.

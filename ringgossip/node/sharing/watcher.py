@@ -204,7 +204,7 @@ class SharedFolder:
         backlog.take_back(found, scan.gone or ())
         absent = [] if names is None else names.absences.scanned(settling, found, scan.gone)
         settling.unfinished = self._unfinished(found) | self._split_misjudged()
-        backlog.add(self._batches(settling.finished(found, now, gone=scan.gone, is_extra=is_extra), now))
+        backlog.add(self._batches(settling.process_scan(found, now, gone=scan.gone, is_extra=is_extra), now))
         return absent
 
     async def _follow_up(self, scan: Scan, absent: list[str], nursery: trio.Nursery) -> None:

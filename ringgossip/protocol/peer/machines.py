@@ -154,12 +154,12 @@ class Machines:
             visible=lambda key: self.versions.visible(key),
             is_downloading=lambda key: self.transfer.wanted(key) is not None,
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
-            would_evict=lambda record: self.keep.would_evict(record),
+            would_evict=lambda record: self.keep.skip_if_evictable(record),
             is_needed=lambda record: self.needs.is_needed(record),
             incumbents=lambda record: self.placement.incumbents(record),
             awaited=lambda record: self.awaiting.holders(self.placement.current(record) or record),
             may_volunteer=lambda record: self.backups.may_volunteer(record),
-            has_room=lambda record: self.backups.has_room(record),
+            has_room=lambda record: self.backups.ask_for_room(record),
             choose=choose,
         )
         self.membership = membership = Membership(

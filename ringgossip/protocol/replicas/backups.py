@@ -72,16 +72,16 @@ class Backups:
         """Decide whether to download, without an offer, a backup copy for which we are chosen.
 
         Just after our start we may be chosen only because some holders have yet to report. So until they
-        have, we begin no copy of an artifact that has a holder besides its author. Otherwise `has_room`
+        have, we begin no copy of an artifact that has a holder besides its author. Otherwise `ask_for_room`
         decides.
         """
         if self._learn_at != NEVER and self._versions.visible(record.key) is None:
             holders = self._context.replica_map.latest_held(record.key.hash)
             if any(peer != record.signer for peer in holders):
                 return No("not_wanted", f"{self._context.name} is still learning which copies exist")
-        return self.has_room(record)
+        return self.ask_for_room(record)
 
-    def has_room(self, record: Record) -> Verdict:
+    def ask_for_room(self, record: Record) -> Verdict:
         """Decide whether the disk stays within its limits with a backup copy of this version.
 
         Running downloads count as stored, and so does a wanted model that has found no room. A refusal is

@@ -175,8 +175,8 @@ class KeepRules:
             found.append((record, reason))
         return found
 
-    def would_evict(self, record: Record) -> bool:
-        """Return whether `keep:` would evict a version that we lack as soon as it arrived.
+    def skip_if_evictable(self, record: Record) -> bool:
+        """Skip a version that we lack, and return True, if `keep:` would evict it as soon as it arrived.
 
         A node with `newest: 2` joins after 500 checkpoints, and so skips 498 of them. The newest skipped
         version is noted, so that a later scan can notice when there is room for it.

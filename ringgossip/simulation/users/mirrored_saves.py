@@ -53,7 +53,7 @@ class MirroredSaves:
         marks.being_written = {name for name in unpublished if self._file(name).is_open}
         marks.without_writer = unpublished.difference(marks.being_written)
         marks.may_be_logs = unpublished if KINDS[self._kind].appends else ()
-        batches = self.saves.scanned(settling.finished(found, now), now)
+        batches = self.saves.scanned(settling.process_scan(found, now), now)
         settling.held, settling.logs = self.saves.held, self.saves.logs
         return [file for batch in batches for file in self._attempt(batch, now)]
 

@@ -104,7 +104,7 @@ class SharedFolder:
 
     def _singly(self, settling: Settling, found: dict[str, Signature], now: float) -> list[Found]:
         share, records, result = settling.share, self._entries[settling], []
-        for name in settling.finished(found, now):
+        for name in settling.process_scan(found, now):
             seen = settling.seen[name]
             if self._files.all[share.kind, name].is_cut:
                 continue
