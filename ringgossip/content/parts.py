@@ -38,7 +38,7 @@ def is_text(path: str) -> bool:
 def without_notes(times: Mapping[str, int], last_file: str = "") -> list[str]:
     """Return the files of a checkpoint, given their mtimes, without those that only describe it.
 
-    An evaluator adds its results to some checkpoints, and the next one is no thinner for lacking them. Such
+    An evaluator adds its results to some checkpoints, and the next one is complete without them. Such
     text is written after the file that completes the folder, or after a quiet moment that follows the rest.
     """
     saved = [path for path in times if not is_for_people(path)]

@@ -280,7 +280,7 @@ def _is_a_run(folder: str, files: list[Record]) -> bool:
         inner.setdefault(below[0] if below else "", []).append(file)
     if any(max(own) - min(own) > SAME_STEP for authors in times.values() for own in authors.values()):
         return True
-    # A step may have joint folders in it too: `model_0/` and `optimizer_0/`. But they leave together.
+    # A step may have joint folders in it too: `model_0/` and `optimizer_0/`. But they are sent together.
     joint = {pattern_of(below) for below, together in inner.items() if _is_joint(together)}
     departures = {
         (pattern_of(below), min(file.life.published_at for file in inner[below])) for below in inner

@@ -138,7 +138,7 @@ def _is_linked_since(top: Path, modified_ns: int) -> bool:
 def _read(path: Path) -> _Contents:
     # The store reports a file that is unreadable or changing, and a torn zip.
     with suppress(ArtifactRefused, OSError), open_steady(path) as (file, size):
-        flaw = "is cut short" if lacks_end(file, size, path.suffix) else why_stump(file, size)
+        flaw = "is truncated" if lacks_end(file, size, path.suffix) else why_stump(file, size)
         return _Contents(not is_blank(file, size), flaw, is_empty=size == 0)
     return _Contents()
 

@@ -64,7 +64,7 @@ def test_what_torch_saves_is_accepted(torch: Any, tmp_path: Path, way: str, said
 def test_truncated_checkpoint_is_refused(torch: Any, tmp_path: Path, lost: int) -> None:
     path = saved(torch, "state_dict", tmp_path / "model.pth")
     path.write_bytes(path.read_bytes()[:-lost])
-    with pytest.raises(ArtifactRefused, match="cut short or still being written"):
+    with pytest.raises(ArtifactRefused, match="truncated or still being written"):
         models.inspect_source(path)
     assert models.check_arrival(path)
 

@@ -29,14 +29,14 @@ WHEN_IT_LEAVES = {
     "an open log goes along": "log~ 1 " * 10 + "[] a b " + "log~ 1 " * 6 + "[a b, log]",
 }
 CUT_FILES = {
-    "a cut file holds its partner until both are saved again": PAIR + "a 1 b! 90 [] a b 1 [a b]",
+    "a truncated file holds its partner until both are saved again": PAIR + "a 1 b! 90 [] a b 1 [a b]",
     "so does a cut rank": "rank0 rank1 8 [rank0 rank1] rank0 1 rank1! 90 [] rank0 rank1 1 [rank0 rank1]",
     "also in a crash loop": PAIR + "a 1 b! 20 [] " * 3 + "a b 1 [a b]",
     "but not another job": "r0/m r1/m 8 [r0/m r1/m] c 8 [c] r1/m! 10 r0/m c 1 r1/m! 90 [c]",
     "a file that is always cut holds only one save": "c! a b 10 [] c! a b 10 [a b]",
-    "a cut file of an old step holds no whole save": "s1/a s1/b 8 [s1/a s1/b] s1/a! s2/a s2/b 8 [s2/a s2/b]",
+    "a truncated old step holds no whole save": "s1/a s1/b 8 [s1/a s1/b] s1/a! s2/a s2/b 8 [s2/a s2/b]",
     "a killed save right after a whole one stays": "a1 b1 8 [a1 b1] a2 b2 a3 b3! 90 [a2 b2]",
-    "deleting the cut file releases the rest": PAIR + "a b! 90 [] -b 8 [a]",
+    "deleting the truncated file releases the rest": PAIR + "a b! 90 [] -b 8 [a]",
 }
 RESTARTS = {
     "the usual files are known": PAIR + "STOP START 20 a 3 [] b 1 [a b]",
@@ -48,7 +48,7 @@ RESTARTS = {
     "a save in progress stays whole": "a.pt b.pt 8 [a.pt b.pt] STOP a.pt b.pt~ START "
     + "3 b.pt~ " * 5
     + "[] b.pt 1 [a.pt b.pt]",
-    "a cut file holds a partner from long before": PAIR + "STOP a 8 b! START 90 []",
+    "a truncated file holds a partner from long before": PAIR + "STOP a 8 b! START 90 []",
 }
 SCRIPTS = WHEN_IT_LEAVES | CUT_FILES | RESTARTS
 
@@ -87,7 +87,7 @@ def test_save_beyond_the_limit_travels_file_by_file(count, batches):
         ("a 1", "being written"),
         ("a 8", "lacks the usual b"),
         ("a b~ 8", "b is still open"),
-        ("a b! 8", "b, which is cut"),
+        ("a b! 8", "b, which is truncated"),
     ],
 )
 def test_status_says_why_a_file_waits(script, reason):

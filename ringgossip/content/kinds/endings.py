@@ -20,7 +20,7 @@ _MAX_VALUE_BYTES: Final = 128 << 20  # msgpack buffers the value that it skips.
 
 
 def lacks_end(file: BinaryIO, size: int, suffix: str) -> bool:
-    """Return whether a file is cut short. JSON and msgpack have no magic number, so their suffix counts."""
+    """Return whether a file is truncated. JSON and msgpack have no magic number, so their suffix counts."""
     file.seek(max(0, size - _TAR_BLOCK))
     tail = file.read(_TAR_BLOCK)
     file.seek(0)

@@ -6,8 +6,8 @@ rewritten. Holders then keep the previous version, because its games may be in n
 
 The content decides whether a file of games is JSON Lines, so `selfplay.jsonl.1` is too.
 
-A version begins with the first game. Before that, the file may have a banner, the rest of a cut line, or the
-zeros that a truncation leaves under a writer which does not append.
+A version begins with the first game. Before that, the file may have a banner, the rest of a truncated line,
+or the zeros that a truncation leaves under a writer which does not append.
 """
 
 import codecs

@@ -119,7 +119,7 @@ def check_size(file: BinaryIO, size: int) -> None:
     length = int.from_bytes(file.read(8), "little")
     header = file.read(length)
     if len(header) < length:
-        raise ArtifactRefused("its header is cut short")
+        raise ArtifactRefused("its header is truncated")
     needed = 8 + length + max((int(end[1]) for end in _END_OF_TENSOR.finditer(header)), default=0)
     if size != needed:
         raise ArtifactRefused(f"it has {size} bytes, its header needs {needed}")

@@ -83,7 +83,7 @@ def needed_bytes(head: bytes) -> tuple[int, str]:
         return prefix + length, f"has a header of {length} bytes: not read, size unchecked"
     text = head[prefix : prefix + length]
     if len(text) < length:
-        raise ArtifactRefused("its header is cut short")
+        raise ArtifactRefused("its header is truncated")
     data = _data_bytes(text.decode("latin-1" if version < 3 else "utf-8", "replace").strip())
     if data is None:
         return prefix + length, _PICKLED
@@ -119,7 +119,7 @@ def _check_objects(file: BinaryIO, members: list[Member]) -> None:
             with open_member(file, member) as array:
                 array.seek(offset)
                 if not has_end(array, member.size):
-                    raise ArtifactRefused(f"array {member.name[:80]!r}: its pickled objects are cut short")
+                    raise ArtifactRefused(f"array {member.name[:80]!r}: its pickled objects are truncated")
 
 
 @lru_cache(maxsize=64)  # the arrays in one file usually share a few distinct headers

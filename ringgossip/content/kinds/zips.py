@@ -102,7 +102,7 @@ def _stored_pieces(fd: int, member: Member, step: int) -> Iterator[bytes]:
     offset, end = member.data_offset, member.data_offset + member.stored_size
     while offset < end:
         if not (piece := os.pread(fd, min(step, end - offset), offset)):
-            raise ArtifactRefused(f"member {member.name!r} is cut short")
+            raise ArtifactRefused(f"member {member.name!r} is truncated")
         offset += len(piece)
         yield piece
 
@@ -121,7 +121,7 @@ def _inflated_pieces(fd: int, member: Member) -> Iterator[bytes]:
     except igzip_lib.IsalError as problem:  # type: ignore[misc]  # Its stub declares an instance.
         raise ArtifactRefused(f"member {member.name!r} is damaged: {problem}") from None
     if not inflater.eof:
-        raise ArtifactRefused(f"member {member.name!r} is cut short")
+        raise ArtifactRefused(f"member {member.name!r} is truncated")
 
 
 def _pieces(fd: int, member: Member) -> Iterator[bytes]:
@@ -256,7 +256,7 @@ def _find_directory(file: BinaryIO, size: int) -> tuple[int, int, int]:
             break
         at -= 1
     if at < 0:
-        raise ArtifactRefused("the zip has no end: it is cut short or still being written")
+        raise ArtifactRefused("the zip has no end: it is truncated or still being written")
     _, disk, directory_disk, here, count, length, start, _ = _END.unpack_from(tail, at)
     end = tail_start + at
     wide = _read_end64(file, end)
@@ -346,5 +346,5 @@ def _resolve_offsets(file: BinaryIO, entries: list[Member], directory_start: int
         if local[0] != b"PK\x03\x04":
             raise ArtifactRefused(f"member {entry.name[:80]!r} is not where the directory says")
         if free_from > directory_start:
-            raise ArtifactRefused(f"member {entry.name[:80]!r} is cut short")
+            raise ArtifactRefused(f"member {entry.name[:80]!r} is truncated")
         entry.data_offset = data

@@ -49,7 +49,7 @@ class Holds:
     def reasons(self, now: float) -> dict[str, str]:
         """Return name -> reason for the held files, for `status`."""
         return {
-            name: f"it was saved with {cut}, which is cut"
+            name: f"it was saved with {cut}, which is truncated"
             for name, cut in self._unsent.held.items()
             if self._changes.has_settled(cut, now)  # Until then its writer may go on.
         }

@@ -39,7 +39,7 @@ def guesses(share: ShareFolder, saves: Saves) -> Iterator[Problem]:
         how = "with fewer than" if any(pattern in save.shape for pattern in save.lacking) else "without"
         yield problem(
             "save_in_doubt",
-            f"{what}, with {name}, has left {how} its usual {names_text(sorted(save.lacking))}",
+            f"{what}, with {name}, was sent {how} its usual {names_text(sorted(save.lacking))}",
             f"if it was interrupted, save again, or find the one before with `ringgossip versions "
             f"{share.kind} {name}`; with --commits nothing is guessed",
         )

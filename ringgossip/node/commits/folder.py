@@ -248,7 +248,7 @@ class CommittedFolder:
             while commit.is_being_signed and commit in self._commits.waiting and commit.scope not in failures:
                 await trio.sleep(POLL / 5)
         if why := failures.get(commit.scope):
-            fate = "is stored, but cannot leave yet" if commit in self._commits.waiting else "has failed"
+            fate = "is stored, but cannot be sent yet" if commit in self._commits.waiting else "has failed"
             raise OperationFailed(f"the commit of {self.share.folder / commit.scope} {fate}: {why}")
 
     async def _await_copy(

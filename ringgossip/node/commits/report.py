@@ -132,7 +132,7 @@ class Report:
         for scope, why in self._failures.items():
             yield problem(
                 "not_published",
-                f"the last commit of {folder / scope} has not left: {why}",
+                f"the last commit of {folder / scope} has not been sent: {why}",
                 "correct that, and commit again",
             )
         overdue = (sent for sent in commits.sent.values() if now >= sent.signed_at + _REPORT_AFTER)

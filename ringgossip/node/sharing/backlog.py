@@ -43,7 +43,7 @@ _PAUSE_POLL = 0.1
 _OLDEST_TURN = 4  # Each fourth batch of games takes the oldest, or a flood of new files would starve them.
 
 
-# For the files of one save: the names of those that have left before. Otherwise None.
+# For the files of one save: the names of those that were sent before. Otherwise None.
 _Earlier = Collection[str] | None
 _Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event, _Earlier, bool], Awaitable[None]]
 

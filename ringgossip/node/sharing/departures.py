@@ -302,7 +302,7 @@ class Departures:
         if not departure.is_followed:
             return problem(
                 "games_in_doubt" if departure.is_in_doubt else "not_published",
-                f"{self._folder / departure.name} has left, perhaps with unsent games: {departure.obstacle}",
+                f"{self._folder / departure.name} is gone, perhaps with unsent games: {departure.obstacle}",
                 "put it back, or restart the peer to give it up; next time, use `ringgossip offload`",
             )
         how = "was removed" if departure.location is None else f"was moved to {departure.location}"

@@ -94,7 +94,7 @@ class OwnSteps:
         )
 
     def killed_saves(self, points: list[ResumePoint]) -> list[str]:
-        """Return a warning for each cut or empty step after the last listed one, in series without a job.
+        """Return warnings for truncated or empty steps after the last listed one, in series without a job.
 
         They are never set aside: another program on this machine may be about to finish one.
         """
@@ -215,7 +215,7 @@ def _series(step: str) -> tuple[str, str]:
 
 
 def _partial_folders(top: Path, point: ResumePoint, whole: set[str]) -> Iterator[tuple[Path, str]]:
-    """Blocks. A step whose files are all cut, or that has none yet, is only on the disk."""
+    """Blocks. A step whose files are all truncated, or that has none yet, is only on the disk."""
     last = point.step.folder
     broken = {step.folder: why for step, why in point.broken.items()}
     siblings = next(os.walk(top / point.step.parent), ("", [], []))[1]

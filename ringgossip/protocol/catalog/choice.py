@@ -191,7 +191,7 @@ class Choice:
         roots = [content.root for content in delivered.contents] or [delivered.root]  # or the user's original
         is_signed_again = newest.sequence > delivered.sequence and newest.root.hex() in roots
         if is_signed_again and is_older(newest, record):
-            return False  # Its author has since found it to be thinner, or a leftover.
+            return False  # Its author has since found it to be incomplete, or a leftover.
         return is_older(record, delivered)
 
     def is_living(self, author: str, now: float) -> bool:

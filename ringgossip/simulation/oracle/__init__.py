@@ -12,5 +12,5 @@ GUARANTEES = {
     "reports_true": "what a command reports is true",
     "space_returns": "what expired or was superseded leaves the disks, and `versions` keeps the rest",
     "folders_right": "inboxes, pointers, `by_node` and logs are delivered as promised",
-    "saves_whole": "the readers of a mirror get no cut file, and the last save or commit in the end",
+    "saves_whole": "the readers of a mirror get no truncated file, and the last save or commit in the end",
 }

@@ -3,8 +3,8 @@
 The program reports when it has finished a save. With commits it tells its peer too, and a reader must have
 exactly a committed state.
 
-Without commits the peer has to guess. It still promises that no cut file arrives, that no file goes which the
-author has, and that the last save arrives if the program has finished it. `history.py` checks that the state
+Without commits the peer has to guess. It still promises: no truncated file arrives, no file goes which
+the author has, and the last save arrives if the program has finished it. `history.py` checks that the state
 before stays. Any other save that a reader sees in part is a *wrong grouping*. Those are counted, whether or
 not a peer could have known better, so nothing here depends on names, pauses or warnings.
 """
@@ -40,7 +40,7 @@ class SaveHistory:
     is_judged: bool = True  # False if its folder is no mirror, or anything else handles its files.
     contents: dict[bytes, Written] = field(default_factory=dict)
     names: set[str] = field(default_factory=set)
-    on_disk: dict[str, bytes | None] = field(default_factory=dict)  # None: cut
+    on_disk: dict[str, bytes | None] = field(default_factory=dict)  # None: truncated
     whole: list[list[Written]] = field(default_factory=list)  # the saves that it has finished
     commits: list[dict[str, bytes]] = field(default_factory=list)  # if it commits: its folder at each
     unnoticed: set[str] = field(default_factory=set)  # deleted after the last commit, and before a start
@@ -147,7 +147,7 @@ class ReaderView:
         """Judge a file after the batch that delivered it."""
         file = self._history.contents.get(placed.root)
         if file is None:
-            raise self._violation("a cut file was delivered", label(placed))
+            raise self._violation("a truncated file was delivered", label(placed))
         if file.save is None or self._lacking(file.save):
             self._history.misgrouped.add(file.attempt)
 

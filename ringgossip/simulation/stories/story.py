@@ -476,7 +476,7 @@ class Publish(Save):
 
 
 class Checkpoints(Block):
-    """Programs save several models together, again and again. Each file is open and cut until it is finished.
+    """Programs save several models together, repeatedly. Each file is open and truncated until finished.
 
     `{n}` in a name is the number of the save, and `{word}` a random word. Other names are overwritten.
     """

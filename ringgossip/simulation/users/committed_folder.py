@@ -43,7 +43,7 @@ class CommittedFolder:
         return self._commits.changes("", files)
 
     def commit(self) -> bool:
-        """Commit the folder; return False if it is empty, or a file is cut."""
+        """Commit the folder; return False if it is empty, or a file is truncated."""
         commit, files = self._changes(), self._user.files
         changed = {name: files.all[self.share.kind, name] for name in commit.files}
         if not self._scan() or any(file.is_cut for file in changed.values()):

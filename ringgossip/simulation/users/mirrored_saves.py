@@ -1,6 +1,6 @@
 """The saves of one simulated mirror: what `node/sharing/` does between a scan and the core.
 
-`Saves` decides what leaves. A batch is read in no time, and either all of it is signed or nothing.
+`Saves` decides what is sent. A batch is read in no time, and either all of it is signed or nothing.
 """
 
 from collections.abc import Callable, Mapping
@@ -66,7 +66,7 @@ class MirroredSaves:
             seen = settling.seen[name]
             seen.tried_at, seen.is_cut = now, name in cut
             if seen.is_cut:
-                settling.refuse(name, seen.signature, "it is cut")
+                settling.refuse(name, seen.signature, "it is truncated")
                 seen.done, seen.done_at = seen.signature, now
         if cut:
             return []

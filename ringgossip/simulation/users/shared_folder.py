@@ -1,7 +1,7 @@
 """`share:` on a simulated machine: scans its files, and lets `folders/` decide.
 
 A mirror sends saves, with the default settle time (`mirrored_saves.py`). Any other entry publishes each file
-that is not cut at once.
+that is not truncated at once.
 """
 
 from collections.abc import Callable

@@ -170,7 +170,7 @@ class Reader:
             return self._damage.lose(place, str(problem))
         except OSError as problem:
             return self._unreadable(place, problem)
-        return None if got == len(view) else self._damage.lose(place, f"{place.path} was cut short")
+        return None if got == len(view) else self._damage.lose(place, f"{place.path} was truncated")
 
     def _unreadable(self, place: Place, problem: OSError) -> None:
         """Raise `ChunkChanged` if this error loses the place, otherwise `StoreError`."""

@@ -7,7 +7,7 @@ The download borrows the replica's whole chunks, and fetches the rest into its p
     3. append the verified bytes, and fsync
     4. record the new version instead of the old one in the index
 
-After a crash between 1 and 4, `undo_appends` cuts the replica back to the old version. A replica that must
+After a crash between 1 and 4, `undo_appends` truncates the replica to the old version. A replica that must
 not change is replaced as usual, by a partial file into which the borrowed chunks are copied first.
 """
 
@@ -180,7 +180,7 @@ def _cut_back(fd: int, signature: Signature) -> None:
 
 
 def undo_appends(holdings: Holdings) -> None:
-    """At startup, cut each replica whose append was interrupted back to the version in the index."""
+    """At startup, truncate each replica whose append was interrupted to the version in the index."""
     intents = {(row.record.key, row.inode): row.record for row in holdings.index.ask(tables.partials)}
     for row in holdings.index.ask(lambda database: list(tables.holdings(database))) if intents else ():
         longer = intents.get((row.record.key, row.signature.inode))

@@ -276,7 +276,7 @@ def _apply(fd: int, record: Record, source: AnyFile, chunks: int, size: int, mod
     for index in bits_of(chunks):
         start, end = index * record.chunk_size or len(MAGIC), min(size, (index + 1) * record.chunk_size)
         if len(data := read_bytes(source, end - start, start)) < end - start:
-            raise StoreError(f"the file with the changes of {record.key.text} was cut short")
+            raise StoreError(f"the file with the changes of {record.key.text} was truncated")
         write_changed(fd, memoryview(data), start)
     sync_data(fd)
     write_at(fd, memoryview(MAGIC), 0)

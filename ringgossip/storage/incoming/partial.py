@@ -381,7 +381,7 @@ class Partial:
         except OSError as problem:
             raise store_error(problem, f"{self.path} cannot be read") from None
         if got < len(view):
-            raise StoreError(f"{self.path} was cut short")
+            raise StoreError(f"{self.path} was truncated")
         unhashed |= self._unhashed >> index & 1  # `set_wal_mode` may have run meanwhile.
         if unhashed and hash_bytes(view) != self.manifest.chunk_hash(index):
             raise ChunkMissing("it was changed on disk")

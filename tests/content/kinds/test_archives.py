@@ -87,7 +87,7 @@ def test_cut_array_of_objects_is_refused(tmp_path: Path, method: int, protocol: 
     whole = array_of_objects(protocol, rows)
     assert inspect(whole) == {"arrays": 1}
     for size in (128, len(whole) - 1, *random.Random(1).sample(range(128, len(whole)), 8)):
-        with pytest.raises(ArtifactRefused, match="objects are cut short"):
+        with pytest.raises(ArtifactRefused, match="objects are truncated"):
             inspect(whole[:size])
 
 
@@ -135,7 +135,7 @@ def test_an_empty_marker_is_no_model_and_passes(tmp_path: Path) -> None:
 def test_a_torn_npz_is_refused_wherever_it_was_cut(samples: Path, keep: int) -> None:
     whole = samples.read_bytes()
     samples.write_bytes(whole[:keep])
-    with pytest.raises(ArtifactRefused, match=r"a complete npz: .*(cut short|still being written|directory)"):
+    with pytest.raises(ArtifactRefused, match=r"a complete npz: .*(truncated|still being written|directory)"):
         npz.inspect_source(samples)
     assert npz.check_arrival(samples)
 
@@ -241,7 +241,7 @@ GOOD = "{'descr': '<f4', 'fortran_order': False, 'shape': (2,), }"
         (header("(" * 5000) + bytes(8), "cannot be read"),
         (header("-" * 9000 + "1") + bytes(8), "cannot be read"),
         (header("{}") + bytes(8), "must have descr"),
-        (header(GOOD, 2)[:20], "cut short"),
+        (header(GOOD, 2)[:20], "truncated"),
         (b"\x93NUMPY\x02\x00\xff\xff\xff\xff" + bytes(100), "its header needs"),
     ],
 )

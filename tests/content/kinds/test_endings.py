@@ -1,4 +1,4 @@
-"""Files that are cut short, in formats other than zips and pickles."""
+"""Files that are truncated, in formats other than zips and pickles."""
 
 import gzip
 import json

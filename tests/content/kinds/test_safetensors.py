@@ -36,8 +36,8 @@ def test_a_file_without_tensors_is_whole(tmp_path: Path) -> None:
     [
         (lambda whole: whole[:-1], "its header needs"),
         (lambda whole: whole + b"0", "its header needs"),
-        (lambda whole: whole[:100], "its header is cut short"),
-        (lambda whole: whole[:9], "its header is cut short"),
+        (lambda whole: whole[:100], "its header is truncated"),
+        (lambda whole: whole[:9], "its header is truncated"),
     ],
 )
 def test_a_file_of_another_size_is_refused(tmp_path: Path, change, reason: str) -> None:
