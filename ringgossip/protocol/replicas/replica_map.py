@@ -368,13 +368,14 @@ class ReplicaMap:
     # --- per-peer holdings ------------------------------------------------------------------------
 
     def _book(self, peer: PeerId) -> _Book:
-        """Return a peer's book, creating it if needed. At the limit, reuse the oldest unlinked peer's."""
+        """Return a peer's book, creating it if needed. At the limit, evict the oldest unlinked peer's."""
         book = self._books.get(peer)
         if book is None:
             if len(self._books) >= _MAX_PEERS:
                 oldest = next(other for other in self._books if other not in self._linked)
-                book = self._books.pop(oldest)
-                self._empty(book)
+                evicted = self._books.pop(oldest)
+                self._empty(evicted)
+                book = _Book(evicted.slot)
                 self._peers[book.slot] = peer
             else:
                 book = _Book(len(self._peers))

@@ -283,3 +283,12 @@ def test_limit_is_reported_if_a_record_announced_the_copy_before_the_link_opened
     assert bobs_map.receive(digest.message, alice, ON, 1.0)[0] == [
         LimitHit(alice, "copies that it says it holds")
     ]
+
+
+def test_peer_that_takes_over_a_slot_begins_with_unknown_holdings(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MAX_PEERS", 1)
+    gone, new, replicas = PeerId(b"a" * 16), PeerId(b"c" * 16), Keeper("b", 2, []).replica_map
+    replicas.receive(HoldingsDigest(0, bytes(16)), gone, ON, 10.0)
+    assert replicas.knows_holdings(gone)
+    replicas.note(Holding(entry_of(RECORDS[0]), b""), new)
+    assert not replicas.knows_holdings(new)
