@@ -1,11 +1,14 @@
-"""Decide which subfolders of a shared folder are one version each, and which of those are unfinished.
+"""Decide which subfolders of a shared folder are published as a whole, and which of those are unfinished.
 
-A quiet folder need not be whole: its writer may have died while it saved, saved again, or deleted it.
+A trainer saves several files into `checkpoint-100/`. Readers need all of them, so the folder is published as
+*one version*. But a folder that has stopped changing need not be whole: the trainer may have died while it
+saved, overwrote or deleted the folder.
 
-A subfolder is *one version* if all its files are published as a single artifact. For a known layout, its
-*last file* is the one that the framework writes to complete a checkpoint. A *series* is the folders whose
-names differ only in the final number. `settling.seen` has each file's `signature` (size, times and inode),
-and as `done` the signature with which it was last published or refused.
+The best evidence is the *last file*, which a framework writes to complete a checkpoint. For the Hugging Face
+Trainer, `last_file("checkpoint-100/")` is `trainer_state.json`. It is "" for a known layout without such a
+file, and None for a folder that is not named like a checkpoint.
+
+Some rules apply only to a *mirror*: a shared folder whose deletions other machines follow too.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -29,14 +32,15 @@ NOT_ONE_CHECKPOINT: Final = "it is not one whole checkpoint"  # Its files travel
 class Folder(NamedTuple):
     """What a scan found in a folder."""
 
-    signature: Signature
+    signature: Signature  # the sizes, times and inodes of all its files, combined
     files: Mapping[str, Signature]
     modified: int  # the mtime of its newest file
     is_marked: bool  # its writer has shown that it is final
     name: str  # for a symlink, that of its target
     spans_machines: bool = False  # Other ranks have saved their shards elsewhere.
-    may_lack_shards: bool = False  # The same, unless it is still being copied.
-    is_saving: bool = True  # Its newest file has the format of a checkpoint.
+    # Its metadata allows for shards that are not here: they are on other machines, or still being copied.
+    may_lack_shards: bool = False
+    newest_has_checkpoint_format: bool = True  # False if its newest file is a log, for example.
 
 
 def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:
@@ -47,7 +51,7 @@ def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool])
     """
     if share.folders:
         return share.selects_folder(path)
-    # A `match:` that picks some files of a checkpoint asks for single files.
+    # With `match: "*.pt"`, the user asks for single files. The glob must fit the folder, or all files in it.
     is_selected = share.has_folders and (fits(path, share.match) or fits(f"{path}/*", share.match))
     return is_selected and (last_file(path) is not None or has_signs())
 
@@ -57,16 +61,23 @@ def is_misjudged(name: str, folder: Folder, settling: Settling) -> bool:
     if folder.spans_machines:
         return True
     seen = settling.seen.get(name)
-    is_at_rest = seen is not None and seen.last_found >= seen.since + settling.share.settle_seconds
-    if folder.may_lack_shards and is_at_rest and name in settling.refused:
-        return True
+    has_settled = seen is not None and seen.last_found >= seen.since + settling.share.settle_seconds
+    if folder.may_lack_shards and has_settled and name in settling.refused:
+        return True  # No copy is in progress, so the missing shards will not arrive.
     if FIRST_SHARD in folder.files and seen is not None and seen.waited:
-        return True  # Some of its files were published before the first shard appeared.
-    return settling.never_settles(name) and not folder.is_saving  # It is a run, and its log grows.
+        # `waited`: the folder's name conflicts with published names. Some of its files were published singly
+        # before the first shard appeared and showed that the folder is a checkpoint.
+        return True
+    # A folder that keeps changing because a log grows in it holds a whole training run.
+    return settling.never_settles(name) and not folder.newest_has_checkpoint_format
 
 
 class Completion:
-    """Follows the folders of one `share:` entry. `listed` returns our version of a name."""
+    """Finds the unfinished folders of one `share:` entry.
+
+    `listed` returns this node's published version of a name, if any. `has_ended` returns whether a name was
+    published, and has since expired or been withdrawn.
+    """
 
     def __init__(
         self,
@@ -77,13 +88,19 @@ class Completion:
         self._share = share
         self._listed = listed
         self._has_ended = has_ended
-        self._first: dict[str, tuple[int, ...]] = {}  # by series: the lowest step that had its last file
-        self._first_before_start: dict[str, tuple[int, ...]] = {}  # the same, from our records
-        self._offered: dict[str, Folder] = {}  # the state in which each folder was last seen or queued
-        self._published: dict[str, Folder] = {}
+        # `checkpoint-100/` is *step* (100,) of the *series* `checkpoint-`. By series, the lowest step that
+        # had its last file:
+        self._first: dict[str, tuple[int, ...]] = {}  # in any scan since startup
+        self._first_before_start: dict[str, tuple[int, ...]] = {}  # in the versions published before startup
+        self._previous: dict[str, Folder] = {}  # the state in which each folder was last scanned or queued
+        self._published: dict[str, Folder] = {}  # the state that was last published, refused or delivered
 
     def restore(self, published: Iterable[str]) -> None:
-        """At startup, learn from our listed folders, which the trainer may have deleted for a killed save."""
+        """At startup, learn from our `published` folders which series have a last file.
+
+        A trainer may have deleted `checkpoint-100/`, and been killed while it saved `checkpoint-200/`. Then
+        no folder on disk shows that a last file is to be expected.
+        """
         for record in filter(None, map(self._listed, sorted(published, key=numbers))):
             last = last_file(record.name)
             parts = record.life.parts
@@ -93,26 +110,27 @@ class Completion:
 
     def scanned(self, found: Mapping[str, Folder], seen: Mapping[str, Seen]) -> dict[str, str]:
         """Process one scan; return name -> reason for the folders that must not be published as they are."""
-        for name in self._offered.keys() - found.keys():
-            del self._offered[name]
+        for name in self._previous.keys() - found.keys():
+            del self._previous[name]
             self._published.pop(name, None)
         for name, folder in found.items():
-            offered = self._offered.setdefault(name, folder)
+            previous = self._previous.setdefault(name, folder)
             state = seen.get(name)
-            # While a folder is being published (`busy`), keep the state in which it was queued. Once that is
-            # `done`, later scans are compared with it to find deleted or overwritten files.
+            # While a folder is being published (`busy`), keep the state in which it was queued. Afterwards,
+            # `done` is that state's signature. Later scans are compared with that state to find deleted or
+            # overwritten files.
             if state is not None and not state.busy:
-                self._offered[name] = folder
-                if state.done == offered.signature:
-                    self._published[name] = offered
+                self._previous[name] = folder
+                if state.done == previous.signature:
+                    self._published[name] = previous
             if last_file(name) in folder.files:
                 series = _series(name)
                 step = numbers(name)
                 self._first[series] = min(step, self._first.get(series, step))
         changed = (name for name in found if name not in seen or seen[name].done != found[name].signature)
-        return {name: why for name in changed if (why := self._why(found[name], seen.get(name)))}
+        return {name: why for name in changed if (why := self._why_unfinished(found[name], seen.get(name)))}
 
-    def _why(self, folder: Folder, seen: Seen | None) -> str:
+    def _why_unfinished(self, folder: Folder, seen: Seen | None) -> str:
         """Return why a folder is unfinished; "" if nothing shows that."""
         share = self._share
         # `complete:` is the user's setting for the file that finishes a folder.
@@ -130,9 +148,14 @@ class Completion:
         return self._why_by_last_file(folder, last, seen) if last else ""
 
     def _outdated_metadata(self, folder: Folder) -> str:
-        """Return a published `.metadata` whose shards were written again. Their sizes may still fit it."""
+        """Return the path of a `.metadata` whose shards were rewritten since publication; "" if none.
+
+        A save of a PyTorch distributed checkpoint that is killed while it overwrites a folder leaves new
+        shards with the old `.metadata`. Their sizes may still match it, so only the mtimes show the mix.
+        """
         ours = self._listed(folder.name)
-        before = self._published.get(folder.name, folder)  # It may have been delivered.
+        # We have no version of a folder that was delivered from another node. Use its earlier scan then.
+        before = self._published.get(folder.name, folder)
         saved_at = before.modified if ours is None else ours.life.modified_ns
         for path, shard in folder.files.items():
             if path.endswith(".distcp") and shard.mtime > saved_at:
@@ -144,15 +167,19 @@ class Completion:
     def _why_by_last_file(self, folder: Folder, last: str, seen: Seen | None) -> str:
         """Return why a folder is unfinished, judging by its last file; "" if that shows nothing.
 
-        A missing or empty last file counts only if this step or an earlier one of the series has had one.
+        Another program may use the same folder names without ever writing that file. So `checkpoint-200/`
+        needs a non-empty last file only if it, or an earlier step such as `checkpoint-100/`, has had one.
         """
         share = self._share
         if share.complete not in ("", last) or (share.folders is True and not share.mirror):
-            return ""  # The user has said what a whole folder is.
+            # The user has said what a whole folder is: one with another last file (`complete:`), or any
+            # matching folder (`folders: true`, as opposed to a list of globs).
+            return ""
         if last not in folder.files or not folder.files[last].size:
             first = self._first.get(_series(folder.name))
-            # What our records show of earlier runs applies only to a folder that was there at startup.
-            if first is None and seen is not None and seen.preexisting:  # A new run may save other files.
+            # Versions from before startup apply only to a folder that was there at startup (`preexisting`).
+            # A later folder may be from a new training run, which saves other files.
+            if first is None and seen is not None and seen.preexisting:
                 first = self._first_before_start.get(_series(folder.name))
             is_expected = first is not None and first <= numbers(folder.name)
             return f"it has no {last}, unlike earlier checkpoints" if is_expected else ""
@@ -161,7 +188,10 @@ class Completion:
         return ""
 
     def _is_remnant(self, folder: Folder, last: str | None) -> bool:
-        """Return whether a folder holds only what outlived its checkpoint, such as an evaluator's results."""
+        """Return whether a folder's checkpoint has expired or was withdrawn, and only other files remain.
+
+        For example, the trainer has deleted its files in `checkpoint-100/`, but an evaluator's results stay.
+        """
         return (
             last not in folder.files and _series(folder.name) in self._first and self._has_ended(folder.name)
         )
@@ -177,7 +207,7 @@ class Completion:
         if last not in before or before[last].mtime != completed_at:
             return False
         saved = (path for path in files if path in before and before[path].mtime <= completed_at)
-        # A file that has grown may be that of a slower rank.
+        # A file that has grown is no evidence: a slower rank may still have been writing the same save.
         return any(
             files[path].mtime > completed_at and files[path].size <= before[path].size for path in saved
         )
@@ -191,4 +221,5 @@ class Completion:
 
 
 def _series(checkpoint: str) -> str:
+    """Return a folder's name without its final number: `checkpoint-` for `checkpoint-100/`."""
     return checkpoint.rstrip("0123456789/")

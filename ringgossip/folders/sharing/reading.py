@@ -1,4 +1,9 @@
-"""What a shared folder asks of the store when a file is to be read, and what the store reports back."""
+"""Options for reading a shared file into a new version, and the results that the store reports.
+
+A program may still be writing a file when the store (this node's storage) reads it. That is harmless if it
+appends to `train.log`, but if it rewrites `config.json`, the version could be half a file. `Reading` says
+which precautions the store must take, and `Evidence` says how well the store has checked the version.
+"""
 
 from enum import Enum, auto
 from typing import Final, NamedTuple
@@ -9,27 +14,33 @@ from ringgossip.errors import ArtifactRefused, SnapshotPostponed
 class Reading(NamedTuple):
     """How to read a file that may be growing."""
 
-    guarded: bool = False  # Raise `Unfinished` for a rewritten file, unless it is in the state `finished`.
-    finished: tuple[int, int] | None = None  # size and mtime
-    thorough: bool = False  # Trust neither samples nor file times.
-    may_pass: bool = True  # If not, raise `PassNotDue` unless the followed pages of a database suffice.
-    moved_to: str = ""  # where to read instead: a file of games that has left its path, or a commit's copy
-    stray_wal: str = ""  # where the WAL can be read that a renamed database has left behind
-    as_far_as_written: bool = False  # Copy a log of a kind whose files do not grow, instead of refusing it.
-    link_to: str = ""  # It is a symlink to this folder of its mirror, and travels as a link.
-    in_batch: bool = False  # The caller syncs the snapshots of several growing files together.
+    # Raise `Unfinished` for an archive or a rewritten file, unless its size and mtime equal `finished`.
+    guarded: bool = False
+    finished: tuple[int, int] | None = None  # (size, mtime) at which a scan judged it finished, if one did
+    thorough: bool = False  # Hash the whole file, instead of trusting sampled chunks or file times.
+    # Whether the store may read a whole database (a *pass*). If not, it reads only the changed pages, and
+    # raises `PassNotDue` if it does not know which those are.
+    may_pass: bool = True
+    # If set, read this path instead: the new place of a moved file of self-play games, or the copy that
+    # `ringgossip commit` has made.
+    moved_to: str = ""
+    stray_wal: str = ""  # If a database was renamed without its WAL: the path at which to read that WAL.
+    # Copy a growing log up to its current length, even in a kind such as `models` that refuses growing files.
+    as_far_as_written: bool = False
+    link_to: str = ""  # If set, the file is a symlink to this mirrored folder, and is published as a link.
+    in_batch: bool = False  # The caller syncs the snapshots of several growing files to disk together.
 
 
 AS_IT_IS: Final = Reading()
 
 
 class Evidence(Enum):
-    """Why the store believes that a version equals its source."""
+    """Why the store believes that a version equals the file from which it was read."""
 
-    HASHES = auto()
-    SNAPSHOT = auto()  # of an SQLite database
+    HASHES = auto()  # The whole file was hashed.
+    SNAPSHOT = auto()  # The version is a consistent snapshot of an SQLite database.
     SAMPLES = auto()  # Only the appended bytes and a few older chunks were hashed.
-    TIMES = auto()  # It had a writer, which can change it through a mapping without changing its times.
+    TIMES = auto()  # The file's times are unchanged, but it had a writer, whose `mmap` writes may not show.
 
 
 class Unfinished(ArtifactRefused):
@@ -37,4 +48,4 @@ class Unfinished(ArtifactRefused):
 
 
 class PassNotDue(SnapshotPostponed):
-    """The next version takes a pass over the whole file, which has to wait for its cooldown."""
+    """The next version requires reading the whole database, which `pacing.py` does not allow yet."""

@@ -1,14 +1,15 @@
-"""What the catalog knows about the files of one shared folder.
+"""Compare the files of one shared folder with the versions that the cluster already has.
 
-A scan sees only files. This module decides what is already published, when
-the old name of a renamed file can be withdrawn, and which files are leftovers: files that were there at
-startup and are older than the current version of their name.
+A scan finds `best.pt`, but cannot see whether the file is new, is published already, or is a *leftover*: a
+file that was there at startup and is older than the current version of its name. The cluster's catalog shows
+that. It has a *record* of each version: a signed description, with the hash of the content (`root`), the
+node that published it (`origin`, its author), and times and flags (`life`).
 
-A *record* is the signed description of one version, and its *root* is the hash of the content. A name is
-*listed* in the cluster's catalog until it *ends*, by a withdrawal or by expiry. Of several authors' versions
-of a name, the latest *counts*. A *stump* is a model that was refused as the remains of an interrupted save.
-`settling.seen` has each file's `signature` (size, times and inode), and as `done` the signature with which it
-was last published or refused.
+A name is *listed* in the catalog until it *ends*, by a withdrawal or by expiry. A name with a final slash,
+such as `step-100/`, is a folder that is published as one version.
+
+The results of the scans are in `settling.seen`. It has each file's `signature` (size, times and inode), and
+as `done` the signature with which the file was last published or refused.
 """
 
 from collections import Counter
@@ -36,7 +37,8 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 
 _MAX_WARNINGS: Final = 5
-_MAX_AHEAD: Final = 512
+_MAX_AHEAD: Final = 512  # unsent versions; above this, the publication of a backlog slows down
+_NS_PER_MS: Final = 10**6  # File times are in nanoseconds, and `published_at` is in milliseconds.
 
 
 class ShareRecords:
@@ -51,12 +53,13 @@ class ShareRecords:
         self._query = core.query
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
-        self._retried: dict[str, Record] = {}  # stumps, each with the version that may be its override
-        self._last_models: dict[str, Record] = {}  # by pattern
-        self._own_folders: set[str] = set()  # published from here, also before the start
-        self._mtimes: dict[str, int] = {}  # of each model that the folder has had since the start
+        self._retried: dict[str, Record] = {}  # by file: the version for which `accept_overrides` retried it
+        self._last_models: dict[str, Record] = {}  # by pattern: a path with numbers masked, as in `step-#.pt`
+        self._own_folders: set[str] = set()  # subfolders published from this folder, also before startup
+        self._mtimes: dict[str, int] = {}  # of each model that the folder has had since startup
 
     def _record(self, name: str) -> Record | None:
+        """Return our newest record of a name, even if the name has ended."""
         return self._query.record(ArtifactKey(self._share.kind, self._core.name, name))
 
     def listed(self, name: str) -> Record | None:
@@ -65,7 +68,10 @@ class ShareRecords:
         return None if self._query.is_unlisted(key) else self._query.record(key)
 
     def mirrored(self) -> Iterator[Record]:
-        """Yield the listed files that any mirror of this kind has published."""
+        """Yield the listed files of this kind that any node has published from a `mirror: true` folder.
+
+        Rollbacks and bundles of sidecars (small files that accompany another) are left out.
+        """
         listed = filter(is_mirrored, self._query.listed(self._share.kind))
         return (record for record in listed if not (is_bundle(record) or is_rollback(record)))
 
@@ -75,7 +81,7 @@ class ShareRecords:
         return sorted(filter(None, map(self._query.name_of, holders - {self._core.me})))
 
     def counting(self, name: str) -> Record | None:
-        """Return the latest version of a name, by any author."""
+        """Return the version of a name that counts for readers: the latest one by any author."""
         return self._query.latest(self._share.kind, name)
 
     def is_counting(self, name: str) -> bool:
@@ -104,7 +110,8 @@ class ShareRecords:
     def has_version_of(self, name: str, modified_ns: int) -> bool:
         """Return whether we list a version of a name with this mtime, such as one from `publish`.
 
-        A checkpoint folder that a scan has published, and which therefore has `parts`, does not count.
+        Return False for a checkpoint folder that a scan has published. Such a folder's record has
+        `parts`, a summary of its files.
         """
         record = self.listed(name)
         return record is not None and record.life.modified_ns == modified_ns and not record.life.parts
@@ -112,7 +119,9 @@ class ShareRecords:
     def accept_overrides(self, settling: Settling) -> None:
         """Stop withholding the files that the user has since sent with `publish`.
 
-        A file that was only held back is marked as done. A stump is tried again, once for each such version.
+        A file that was only held back is marked as done. A *stump*, which was refused as the remains of an
+        interrupted save, is tried again, once for each such version. That compares its content: after a power
+        failure, a file of zeros may have the same mtime as the intact version.
         """
         # Files that were refused, were saved with a truncated one, or belong to an unfinished save.
         for name in (*settling.refused, *settling.held, *settling.unfinished):
@@ -122,7 +131,7 @@ class ShareRecords:
             if seen is None or record is None or not self.has_version_of(artifact, settling.modified(name)):
                 continue
             if seen.is_stump and name in settling.refused:
-                if self._retried.get(name) != record:  # After a power cut, zeros may have that time too.
+                if self._retried.get(name) != record:
                     self._retried[name] = record
                     settling.try_again(name)
             elif record.size == seen.signature.size and name not in settling.refused:
@@ -130,7 +139,7 @@ class ShareRecords:
         self._retried = {name: record for name, record in self._retried.items() if name in settling.refused}
 
     def forget_changed_leftovers(self, settling: Settling) -> None:
-        """Stop reporting the leftovers that are deleted or replaced, perhaps by a delivery."""
+        """Stop reporting the leftovers that are deleted or replaced, perhaps by another node's version."""
         for name, (file, _) in list(self._leftovers.items()):
             seen = settling.seen.get(file)
             if seen is None or not seen.preexisting:
@@ -142,15 +151,16 @@ class ShareRecords:
         A save, a `publish`, a rollback and a withdrawal are such decisions. A pin is not, although it signs
         a new record too.
         """
-        for name, (file, then) in self._leftovers.items():
+        for name, (file, noted) in self._leftovers.items():
             record = self.listed(name)
-            if record is not None and (record.root, record.stamp) == (then.root, then.stamp):
+            if record is not None and (record.root, record.stamp) == (noted.root, noted.stamp):
                 yield file, record
 
     def unpublished_leftovers(self) -> Iterator[str]:
-        """Yield the leftovers that may exist only here. The user has rejected those that were rolled back."""
+        """Yield the leftovers that may exist only here, except those that the user rejected by a rollback."""
         for file, record in self._unresolved_leftovers():
-            # With `LEFTOVER_STAMP`, the record is of the leftover itself.
+            # A stamp ranks the versions of a name. With the lowest, `LEFTOVER_STAMP`, the leftover itself was
+            # published.
             if record.stamp != LEFTOVER_STAMP and not is_rollback(record):
                 yield file
 
@@ -159,29 +169,44 @@ class ShareRecords:
         return self._count_pieces().keys() - self.lone_metadata().keys()
 
     def _count_pieces(self) -> Counter[str]:
+        """Return how many listed names each subfolder contains, at any depth."""
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
         return Counter(folder for record in records for folder in folders_above(record.name))
 
     def lone_metadata(self) -> dict[str, Record]:
         """Return, by folder, our `.metadata` files beside which nothing is listed.
 
-        0.5.0 published that file of a distributed checkpoint, and refused its shards.
+        Release 0.5.0 published that file of a distributed checkpoint, and refused its shards. The caller lets
+        these records expire, so that each folder can be published as one version.
         """
         pieces = self._count_pieces() if self._share.mirrors_models else Counter()
         lone = {folder: self.listed(folder + METADATA) for folder in pieces if pieces[folder] == 1}
         return {folder: record for folder, record in lone.items() if record and not record.life.pinned}
 
     def has_single_metadata(self, folder: str) -> bool:
-        """Return whether any node lists a folder's `.metadata`. Readers could not take the whole folder."""
+        """Return whether any node lists a folder's `.metadata` as a file of its own.
+
+        Readers could then not receive the same folder as one version, so its files must be sent singly.
+        """
         return self.counting(folder + METADATA) is not None
 
     def is_of_a_job(self, folder: str) -> bool:
-        """Return whether other machines save single files into a folder, or did so into one like it."""
+        """Return whether a folder seems to be a checkpoint that several machines save together.
+
+        `step-200/` does if single files in it are listed, or if a folder named like it, such as `step-100/`,
+        was saved by several machines (`is_joint`).
+        """
         steps = self._query.steps
         return bool(steps.inside(folder)) or any(step.is_joint for step in steps.like(folder).values())
 
     def must_merge(self, folder: str, now: float) -> bool:
-        """Return whether our version of a folder has turned out to be one machine's share of a step."""
+        """Return whether a folder that we list as one version is only our part of a checkpoint.
+
+        We publish `step-100/` with `rank0.pt`, and another node (a *rival*) publishes it with `rank1.pt`.
+        Readers would get only one of the two, so both nodes must send their files singly. A withdrawn rival
+        matters too, because that node may have noticed first. A version that is pinned, or offloaded (handed
+        to other nodes, to be deleted here), stays as it is.
+        """
         ours = self.listed(folder)
         if ours is None or ours.life.pinned or ours.life.offloaded:
             return False
@@ -203,7 +228,11 @@ class ShareRecords:
         return {record.name: named_path(record) for record in self.mirrored() if link_text(record)}
 
     def joint_patterns(self) -> set[str]:
-        """Return the patterns of the steps of several machines, if every member can deliver links to them."""
+        """Return the patterns, such as `step-#/`, of the checkpoints that several machines save together.
+
+        A symlink to such a folder is published as a link, because a copy would lack the other machines'
+        files. The result is empty unless every member can receive links.
+        """
         patterns = {pattern_of(series[0].folder) for series in self._query.steps.jobs()}
         return patterns if patterns and self._query.all_members_take_symlinks() else set()
 
@@ -212,24 +241,26 @@ class ShareRecords:
     ) -> bool:
         """At startup, return whether a file that still has the signature of `source` needs no publication.
 
-        If so, also note it as `published`. That needs a record with the same content and metadata, which this
-        node still `serves`, or a record with other content that is newer than the file.
+        `source` describes the file as it was last published. The file needs no publication if our record has
+        the same content and metadata and this node still `serves` it, or if our record has other content and
+        is newer than the file. In both cases, this also calls `published`.
         """
         if (record := self.listed(name)) is None:
             return False
         if source.root != record.root:
             # A version that is newer than the file came from a rollback on this node: keep it.
-            is_done = record.life.published_at > modified_ns // 10**6
+            is_done = record.life.published_at > modified_ns // _NS_PER_MS
         else:
-            # Rebuild the metadata that it would get now, since the user may have edited the entry's. `facts`
-            # were read from the file. The path that a `latest` names and the epoch of a file of games are
-            # added during publication, so they must not count as a difference.
+            # The user may have edited `metadata:`, so rebuild the metadata that the file would get now, with
+            # the `facts` that were read from it. Publication adds two keys, which are no real difference: the
+            # path that a file such as `latest` refers to, and the epoch, which changes when a file of games
+            # is begun again.
             metadata = with_facts(self._share.metadata, source.facts)
             if path := named_path(record):
                 metadata.setdefault(NAMED_PATH, path)
             is_done = without_epoch(record.metadata) == without_epoch(metadata) and serves(record)
         if is_done:
-            self.published(name, record, source.root != record.root)
+            self.published(name, record, is_leftover=source.root != record.root)
         return is_done
 
     def found_unchanged(
@@ -240,7 +271,7 @@ class ShareRecords:
         serves: Callable[[Record], bool],
         now: float,
     ) -> None:
-        """At startup, mark an unchanged file of games as done if our version has its content."""
+        """At startup, mark an unchanged file of self-play games as done if our version has its content."""
         record, signature = self.listed(name), source.signature
         if record is None or record.root != source.root or record.life.renamed:
             return
@@ -271,7 +302,8 @@ class ShareRecords:
             # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would have
             # changed the ctime.
             may_be_renamed = name.endswith("/") or source.signature.ctime not in ctimes
-            may_be_renamed |= (basename(name), source.signature) in new_files  # That of a parent would not.
+            # Renaming a parent folder keeps the ctime, so look for the same file in another folder too.
+            may_be_renamed |= (basename(name), source.signature) in new_files
             if name not in found and may_be_renamed and self.listed(name):
                 settling.renames.disappeared(name, source.signature)
         if self._share.as_:
@@ -288,9 +320,13 @@ class ShareRecords:
     def _saved_since_first_publication(
         self, settling: Settling, found: Mapping[str, Signature], sources: Mapping[str, PublishedFile]
     ) -> set[str]:
-        """Return the `undated` files that came after a peer had watched the folder: 0.5.0 left no mark."""
+        """Return the `undated` files that were modified after our first publication from this folder.
+
+        A peer was watching the folder by then, so their mtimes can be trusted. An extended attribute of the
+        folder normally says since when it is watched, but release 0.5.0 did not set it.
+        """
         ours = filter(None, map(self.listed, sources.keys() & found.keys() if self.undated else ()))
-        since = min((record.life.published_at for record in ours), default=0) * 10**6
+        since = min((record.life.published_at for record in ours), default=0) * _NS_PER_MS
         return {name for name in self.undated if 0 < since < settling.scanner.modified(name, found[name])}
 
     def _possible_versions(self, settling: Settling, found: Mapping[str, Signature]) -> list[str]:
@@ -304,14 +340,18 @@ class ShareRecords:
         record = self._record(self._share.name_of(next(iter(found))))
         if record is None or not record.withdrawn:
             return list(by_time.values())
-        # An end does not say which file it came from. Only the newest may be new, and not even that
-        # if it is older than a withdrawal. An expiry may have been signed just now.
+        # The name has ended, and that record does not say which file was published last. Only the newest file
+        # may be new. After a withdrawal, it must also be newer than the withdrawal. The time of an expiry
+        # shows nothing, because the peer may have signed it just now.
         newest = max(by_time)
-        is_new = record.life.expired or newest > record.life.published_at * 10**6
+        is_new = record.life.expired or newest > record.life.published_at * _NS_PER_MS
         return [by_time[newest]] if is_new else []
 
     def target_then(self, name: str, modified_ns: int) -> Target | None:
-        """Return the target with which this state of a pointer file was published before."""
+        """Return the version that a pointer file, such as `latest.txt`, referred to when we published it.
+
+        Return None unless our record of the pointer has this mtime.
+        """
         record = self._record(name)
         return target_of(record) if record is not None and record.life.modified_ns == modified_ns else None
 
@@ -327,7 +367,7 @@ class ShareRecords:
             return False
         # Cap the source's mtime at its publication time. Otherwise a file dated in the future would make
         # every later file look outdated.
-        return modified_ns < min(record.life.modified_ns, record.life.published_at * 10**6)
+        return modified_ns < min(record.life.modified_ns, record.life.published_at * _NS_PER_MS)
 
     def published(self, file: str, record: Record, is_leftover: bool = False) -> None:
         """Note the record that a file was published with or, if `is_leftover`, that it did not displace."""
@@ -340,28 +380,30 @@ class ShareRecords:
             self._leftovers[record.name] = file, record
 
     def delivered(self, name: str) -> None:
-        """Note that a file in the folder is a delivery."""
+        """Note that `deliver:` has put a file into the folder, so a job may resume from it."""
         if self._share.kind == "models" and (record := self.counting(name)) is not None:
             self._mtimes[name] = record.life.modified_ns
 
     def refused_at_start(self, name: str) -> None:
-        """Note that no job can have resumed from a file, such as the stump of a killed save."""
+        """Note that a file found at startup was refused, so no job can have resumed from it."""
         self._mtimes.pop(name, None)
 
     def follows_ns(self, name: str) -> int | None:
         """Return the mtime of the model that this folder last had under a name; 0 if it had none.
 
         Return None unless a new file would replace a model of ours. The result becomes `Draft.follows_ns`.
+        If it is older than our published `best.pt`, the job has resumed from an older model or from nothing.
+        Other nodes then keep the published model when the job's next save replaces it.
         """
-        is_followed = self._share.kind == "models" and not self._share.as_ and self.is_counting(name)
-        return self._mtimes.get(name, 0) if is_followed else None
+        replaces_our_model = self._share.kind == "models" and not self._share.as_ and self.is_counting(name)
+        return self._mtimes.get(name, 0) if replaces_our_model else None
 
     def is_far_ahead(self) -> bool:
-        """Return whether many of our versions have yet to reach a node that is there to take them."""
+        """Return whether many of our versions are unsent, although a node or bucket takes this kind."""
         return self._query.unsent_count() > _MAX_AHEAD and self._query.has_receiver(self._share.kind)
 
     def backdate(self, record: Record, since: float) -> None:
-        """Carry the age of a file's oldest change over to the version that publishes it."""
+        """Measure a version's replication lag from `since`, when its file first had these changes."""
         self._core.backdate(record, since)
 
     def problems(self) -> list[Problem]:
@@ -370,8 +412,8 @@ class ShareRecords:
         for file, record in self._unresolved_leftovers():
             current = self._query.latest(record.kind, record.name)
             if current is not None and (current.root != record.root or record.stamp != LEFTOVER_STAMP):
-                # With `LEFTOVER_STAMP`, the record is of the leftover itself, ranked below all others, so the
-                # roots show whether it differs. Any other record is one that it did not displace.
+                # With `LEFTOVER_STAMP`, the record is of the leftover itself, so the roots show whether the
+                # file differs. With another stamp, it is a newer version that the file did not displace.
                 lines.append(
                     f"{self._share.folder / file} is a leftover: it is older than version {current.sequence} "
                     f"of {current.key.text}, which still counts"
@@ -382,9 +424,11 @@ class ShareRecords:
         return [problem("leftover_file", line, remedy) for line in lines]
 
     def take_renamed(self, renames: Renames) -> Iterator[tuple[ArtifactKey, str]]:
-        """Yield (old key, new name), once, when a staying node holds the content under the new name.
+        """Yield (old key, new name), once, for each renamed file whose old name can now be withdrawn.
 
-        A name with an earlier offloaded version stays, because only listed names are repaired.
+        That is when a node that is not leaving the cluster holds the content under the new name. An old name
+        stays listed if an earlier version of it was offloaded to other nodes, because the cluster replaces
+        lost copies only for listed names.
         """
         for old, new in renames.pending.items():
             before = self._record(old)
@@ -392,7 +436,7 @@ class ShareRecords:
             if before is None or self._query.unlisted(before) or before.life.last_offloaded:
                 renames.forget(old)
             elif self._share.mirror:
-                continue  # `Mirror` lets it expire.
+                continue  # `Mirror` lets the old name expire instead.
             elif after is not None and after.root == before.root and not self._query.unlisted(after):
                 if not self._query.is_safe(after, Purpose.DELETED_FILE):
                     continue

@@ -1,10 +1,11 @@
 """Detect renames inside a shared folder by comparing one scan with the next.
 
-A rename keeps a file's size, mtime and inode. A published name that disappears while another name
-appears with those three was renamed. Any other disappearance is a deletion, which withdraws nothing.
+After `mv new.pt best.pt`, the peer publishes `best.pt` and should withdraw `new.pt`. After `rm new.pt`, it
+must withdraw nothing. A rename keeps a file's size, mtime and inode, which together are its *identity*. So a
+published name was renamed if it disappears while another name appears with the same identity.
 
-Those three are a file's *identity*. A file of games changes until it is renamed, so `InodeRenames` compares
-only inodes. Such a name is *rotated* when its file is moved away and a new one is begun, as with a log.
+A file of self-play games (a database or JSON Lines) is written until just before its rename, so its size and
+mtime differ between the scans. For those files, `InodeRenames` compares only inodes.
 """
 
 from collections.abc import Collection, Container, Iterable, Mapping
@@ -18,15 +19,18 @@ from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.drafts import has_earlier_epoch
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
-_MAX_EARLIER: Final = 8  # files that had one name, and are followed beside the last of them
-_NO_FILE: Final = (-1, 0, 0)
+_MAX_EARLIER: Final = 8  # per name: how many files are remembered besides the last one that had the name
+_NO_FILE: Final = (-1, 0, 0)  # an identity that matches no file
+_INODE_INDEX: Final = -1  # in an identity
 
 
 @dataclass(slots=True)
 class _OldName:
-    identity: tuple[int, int, int]
-    links: Collection[str]
-    misses: int = 0
+    """The file that a name had when the name disappeared."""
+
+    identity: tuple[int, int, int]  # size, mtime, inode
+    links: Collection[str]  # Names that the file had already, and which therefore show no rename.
+    misses: int = 0  # scans in a row that found the file under no new name
 
 
 class Renames:
@@ -39,7 +43,7 @@ class Renames:
 
     @property
     def is_following(self) -> bool:
-        """Whether an old name has yet to end, or its file to be found."""
+        """Whether we still search for the file of an old name, or wait for the caller to `forget` one."""
         return bool(self._old)
 
     def disappeared(self, name: str, signature: Signature, links: Collection[str] = ()) -> None:
@@ -47,9 +51,11 @@ class Renames:
         self._old[name] = _OldName(signature.identity(), links)
 
     def update(self, found: Mapping[str, Signature], publishing: Container[str] = ()) -> None:
-        """Follow each old name to its file in this scan, also through several renames.
+        """Set `pending` and `targets` by finding each old name's file in this scan, also if renamed twice.
 
-        A name that is still `publishing` is not given up: its version may yet lead to a copy of its file.
+        A file that is missing from more than `_MAX_MISSES` scans in a row is taken as deleted. Scans are not
+        counted while the old name is in `publishing`: once its version exists, the caller may find a copy of
+        the file by that version's content.
         """
         names: dict[tuple[int, int, int], list[str]] = {}
         if self._old:
@@ -66,7 +72,7 @@ class Renames:
         self.targets = set(self.pending.values())
 
     def _is_back(self, old: _OldName, now_there: Signature | None) -> bool:
-        """Return whether an old name needs no end: a new file will replace its version."""
+        """Return whether an old name has a file again, whose version makes a withdrawal unnecessary."""
         return now_there is not None
 
     def forget(self, name: str) -> None:
@@ -80,15 +86,16 @@ class Renames:
 class InodeRenames(Renames):
     """Follows files that are written until their rename. A match is only a candidate: inodes are reused.
 
-    A name may be rotated again before its next file is published. Its version is then of an earlier file, so
-    the files that it has had are candidates in turn, the last one first.
+    A program may rotate `games.jsonl` like a log: it moves the file to `1.jsonl` and begins a new one. If it
+    moves that to `2.jsonl` before we have published it, our version of `games.jsonl` is still of the first
+    file. So `pending` proposes `2.jsonl`, and then `1.jsonl` once the caller has used `rule_out`.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._inodes: dict[str, int] = {}
+        self._inodes: dict[str, int] = {}  # by name
         self._names: dict[int, tuple[str, ...]] = {}  # by inode
-        self._earlier: dict[str, list[_OldName]] = {}
+        self._earlier: dict[str, list[_OldName]] = {}  # by old name: further candidates, the oldest first
 
     def disappeared(self, name: str, signature: Signature, links: Collection[str] = ()) -> None:
         """Note that a name has lost its file. `links` are other names that the file had before."""
@@ -97,34 +104,35 @@ class InodeRenames(Renames):
         super().disappeared(name, signature, links)
 
     def rule_out(self, name: str) -> None:
-        """Note that an old name's candidate is not the file of its version, and try the one before it."""
+        """Note that an old name was not published from its candidate, and try the file that it had before."""
         earlier = self._earlier.get(name)
-        self._old[name] = earlier.pop() if earlier else _OldName(_NO_FILE, ())
+        self._old[name] = earlier.pop() if earlier else _OldName(_NO_FILE, links=())
         self.pending.pop(name, None)
 
     def _is_back(self, old: _OldName, now_there: Signature | None) -> bool:
         """Return whether an old name has its own file again.
 
-        Another file under that name is not enough: it replaces nothing while it is empty, which it may stay.
+        Another file under that name is not enough. After a rotation, the new `games.jsonl` may stay empty,
+        and then never replaces the published version.
         """
         return now_there is not None and now_there.identity() == old.identity
 
     def had_inode(self, name: str, inode: int) -> None:
-        """Note the inode that a name had before the next scan."""
-        self._unlink(name)
+        """Note a name's inode, with which the next scan is compared."""
+        self._forget_inode(name)
         self._inodes[name] = inode
         self._names[inode] = (*self._names.get(inode, ()), name)
 
-    def _unlink(self, name: str) -> None:
+    def _forget_inode(self, name: str) -> None:
         inode = self._inodes.pop(name, None)
         if inode is not None and (
             others := tuple(other for other in self._names.pop(inode) if other != name)
         ):
             self._names[inode] = others
 
-    def _file(self, name: str) -> Signature:
+    def _inode_signature(self, name: str) -> Signature:
         """Return a signature with only the inode, so that size and times do not affect a comparison."""
-        return Signature(0, 0, 0, self._inodes[name])
+        return Signature(size=0, mtime=0, ctime=0, inode=self._inodes[name])
 
     def forget(self, name: str) -> None:
         """Stop following an old name. It is no longer pending, even before the next scan."""
@@ -137,46 +145,59 @@ class InodeRenames(Renames):
         return [name for name in self._old if name not in self.pending]
 
     def copied(self, old: str, new: str) -> None:
-        """Follow a file in place of one that was truncated or deleted, because it is a copy of that."""
+        """Treat `old` as renamed to `new`, because it was copied there and then truncated or deleted."""
         if new in self._inodes and old in self._old:
-            self._old[old] = _OldName(self._file(new).identity(), ())
+            self._old[old] = _OldName(self._inode_signature(new).identity(), links=())
             self.pending[old] = new
 
     def scanned(
         self, gone: Iterable[str], inodes: Mapping[str, int], publishing: Container[str] = ()
     ) -> None:
-        """Process a scan. `inodes` has the names that are new, or may have been replaced."""
+        """Update `pending` from a scan.
+
+        `gone` has the names that disappeared, and `inodes` those that are new or may have another file now.
+        For `publishing`, see `update`.
+        """
         replaced = (name for name, inode in inodes.items() if self._inodes.get(name, inode) != inode)
         lost = [name for name in (*gone, *replaced) if name in self._inodes]
         for name in lost:
-            self.disappeared(name, self._file(name), self._names[self._inodes[name]])
+            self.disappeared(name, self._inode_signature(name), links=self._names[self._inodes[name]])
         for name in lost:
-            self._unlink(name)
+            self._forget_inode(name)
         for name, inode in inodes.items():
             self.had_inode(name, inode)
-        # The present names of the lost files. The last item of an identity is the inode.
-        followed = (name for old in self._old.values() for name in self._names.get(old.identity[-1], ()))
-        self.update({name: self._file(name) for name in followed}, publishing)
+        current_names = (
+            name for old in self._old.values() for name in self._names.get(old.identity[_INODE_INDEX], ())
+        )
+        self.update({name: self._inode_signature(name) for name in current_names}, publishing)
         for name in self._earlier.keys() - self._old.keys():
             if self._earlier[name]:
-                self.rule_out(name)  # Its last file was deleted.
+                self.rule_out(name)  # `update` has dropped the candidate, as after its deletion.
             else:
                 del self._earlier[name]
 
 
 def likely_files(record: Record, files: Mapping[str, Signature], limit: int) -> list[str]:
-    """Return the files that may be a version's source, renamed and maybe longer: the likeliest first."""
+    """Return up to `limit` files from which `record` may have been published before a rename, best first.
+
+    The file may have grown since, but cannot be older than the version. The oldest such file is the
+    likeliest, because the program began the others after it. The closest size breaks a tie.
+    """
     possible = (
         (file.mtime, abs(file.size - record.size), name)
         for name, file in files.items()
         if file.mtime >= record.life.modified_ns
         if file.size >= record.size or not record.is_jsonl  # A database may have pages in its WAL.
     )
-    return [name for _, _, name in nsmallest(limit, possible)]  # Later files were begun after it.
+    return [name for _, _, name in nsmallest(limit, possible)]
 
 
 def has_earlier_files(record: Record, held: Iterable[Record]) -> bool:
-    """Return whether a name also stands for games that its newest version lacks."""
+    """Return whether earlier versions of a name may have games that its newest version, `record`, lacks.
+
+    A rename must not withdraw such a name, or those games would lose their copies. `held` has the versions of
+    the name that this node stores.
+    """
     # Offloaded games were handed to other nodes, to be deleted here.
     if record.life.offloaded or record.life.last_offloaded or record.life.has_offloaded_games:
         return True

@@ -1,21 +1,24 @@
 """Decide from successive scans when a file of a shared folder is finished.
 
-A file is finished once it has been unchanged for the settle time, or at the second scan if its writer has
-marked it (`Marks`). The store checks the file again after hashing it, which catches a writer that was
-merely slow. A live database is never finished: it is published whenever it or its WAL has changed, as often
-as the snapshot pacer allows, and at once for a drain. An unfinished file of the kind `files` is offered to
-the store, which takes it if it is a database or has only grown. A file whose version rests on samples or file
-times is in doubt: it is hashed again when it comes to rest, and when its writer closes it.
+A scan may find `step-100.pt` while the trainer is still writing it. So a file must *settle*: its *signature*
+(size, times and inode) must stay the same for `settle_seconds`. The store checks the file again after hashing
+it, which catches a writer that was merely slow. Some files need not settle:
 
-A whole zip or safetensors file usually needs no settle time: see `early.py`. A model whose writer has only
-paused needs more. Some programs never close their files, so that wait is limited. In a mirror,
-`mirror/saves.py` decides instead about all files that are part of a save.
+- A file that its writer has *marked* as final, as by renaming it into place, is finished at the second scan.
+- A whole zip or safetensors file is usually finished at once: see `early.py`.
+- A database, or any file of self-play *games*, is never finished. It is published whenever it or its WAL has
+  changed, as often as its `SnapshotPacer` allows.
+- With `kind: files`, an unfinished file is offered to the store, which takes it if it is a database or has
+  only grown, like `train.log`.
 
-A scan may be *partial*. It then covers the files that have changed and those of `to_examine`, and names the
-ones that are `gone`. All others are as they were, and cost nothing.
+The store may check a growing or open file only by sampled chunks or file times, and so miss a change. The
+file is then *in doubt*: it is hashed again when it stops changing, and when its writer closes it.
 
-A file's *signature* is its size, times and inode. A writer *marks* a file as final by renaming it into place,
-for example. A *drain* hands over a node's data before shutdown, and *flushes* each folder for that.
+Before a shutdown, a *drain* hands the node's data to other nodes. It *flushes* each folder: changed files
+then wait for neither a pacer nor a retry delay.
+
+In a *mirror*, a folder whose deletions other machines follow too, the files that a program writes together
+are one *save*. `mirror/saves.py` decides about those files instead.
 """
 
 import math
@@ -42,18 +45,21 @@ _REWRITE_SECONDS = 60.0  # After this long, a rewritten file of the kind `files`
 _PAUSE_SECONDS = 3.0  # The writer of a database that is unchanged for this long has paused; an estimate.
 _OPEN_SECONDS = 120.0  # After this long, a model is published although its writer still has it open.
 _REST_SECONDS = 60.0  # Linux hides further writes to a mapped page until it is written back, within 35 s.
-_REHASH_RATE = 2e6  # bytes per second, on average, for a log that comes to rest after every line
+_REHASH_RATE = 2e6  # bytes per second; limits the rehashing of a log whose writer pauses after every line
 _DRAIN_REHASH_BYTES = 256 << 20  # A drain has no time to hash a larger log again.
 _MAX_EMPTY_PATTERNS = 4096
 
 
 class Sighting(NamedTuple):
-    """The newest match of `after:` when a state of a pointer was first seen."""
+    """The file that a pointer file referred to when a scan first found the pointer in this state.
+
+    With `after: "step-*.pt"`, a *pointer* such as `latest.txt` refers to the newest match, its *target*.
+    """
 
     pointer: Signature
-    path: str = ""  # empty: there was none
-    modified: int = 0
-    content: Target | None = None  # once it is published
+    path: str = ""  # of the target; empty if nothing matched
+    modified: int = 0  # the target's mtime
+    content: Target | None = None  # the target's name and hash, once it is published
 
 
 @dataclass(slots=True)
@@ -62,7 +68,7 @@ class Seen:
 
     signature: Signature
     since: float  # when this signature was first seen
-    scans: int = 1  # how many scans in a row found it, without the extra ones
+    scans: int = 1  # how many regular scans in a row found this signature
     unsettled_since: float = math.inf  # the first scan that found it unfinished, since it was last finished
     done: Signature | None = None  # its signature when it was published or refused
     tried_at: float = -math.inf  # when the last completed attempt to publish it began
@@ -70,21 +76,21 @@ class Seen:
     done_at: float = -math.inf  # when the last attempt began that set `done`
     busy: bool = False  # it is queued for publication, or being published
     not_before: float = 0.0  # the earliest time for the next attempt
-    waited: bool = False  # a listed name above or below it has kept it from being published
+    waited: bool = False  # its name conflicted with a published one, as `step-5/` does with `step-5/a.pt`
     is_stump: bool = False  # it was refused as the remains of an interrupted save
     is_cut: bool = False  # it failed any check of its content
     left_at: float | None = None  # when its save was sent, if that was too large for one batch
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     last_found: float = 0.0  # the time of the last scan that found it
-    content: Target | None = None  # what it held when `done` was set, unless it was refused
-    target: Target | None = None  # what it points to, with `after:`
+    content: Target | None = None  # its name and hash when `done` was set, unless it was refused
+    target: Target | None = None  # for a pointer: the version that it refers to
     sighting: Sighting | None = None
     changed_at: float = field(init=False)  # when its oldest unpublished change was first seen
     failure: str = ""  # why the last attempt to publish it failed
     first_found: float = field(init=False)
     rewritten_at: float = math.inf  # when the store first called it `Unfinished`, since it was last published
-    rehashed_at: float = -math.inf
+    rehashed_at: float = -math.inf  # when the last successful `thorough` reading began
     evidence: Evidence = Evidence.HASHES  # of its last publication
     reading: Reading = AS_IT_IS  # for its next publication
 
@@ -98,7 +104,10 @@ class Seen:
         self.unsettled_since = math.inf
 
     def may_hide_a_write(self, signature: Signature, read_at: float) -> bool:
-        """Return whether a commit after this time may have left a database's coarse times as they were."""
+        """Return whether a database may have been written after `read_at` without changing its signature.
+
+        On vfat, file times advance in ticks of 2 s, so a second write in the same tick does not show.
+        """
         return signature.tick > FINE_TICK and read_at < self.since + signature.tick / 1e9
 
     @property
@@ -117,16 +126,16 @@ class PublishedFile(NamedTuple):
     """The state of a user's file when it was published under its path relative to a folder."""
 
     signature: Signature
-    root: bytes
-    facts: Mapping[str, Scalar]
+    root: bytes  # the hash of its content
+    facts: Mapping[str, Scalar]  # metadata that was read from the file
 
 
 class Marks:
-    """What the last scan has found out besides signatures; by default, nothing."""
+    """The scanner's interface: its findings other than signatures. This base class reports none."""
 
     closed: Collection[str] = ()  # the files in doubt that have no writer
     being_written: Collection[str] = ()  # the unpublished files that have a writer
-    forms: Mapping[str, Form] = {}  # of the closed files that may be finished early
+    forms: Mapping[str, Form] = {}  # for `early.py`: the formats of closed files that may not need to settle
     # Of a mirror's unpublished files:
     without_writer: Collection[str] = ()
     may_be_logs: Collection[str] = ()  # They have no checkpoint's format.
@@ -157,54 +166,56 @@ class Settling:
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
         self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes
         self.held: Mapping[str, str] = {}  # the same, for the files that were saved with a truncated one
-        self.logs: Collection[str] = ()  # of a mirror
-        self.pacers: dict[str, SnapshotPacer] = {}  # of live databases
+        self.logs: Collection[str] = ()  # a mirror's log files, which are expected to keep changing
+        self.pacers: dict[str, SnapshotPacer] = {}  # of the files for which `is_database` holds
         self.renames = Renames()
-        # For each entry with `after:`, its unpublished pointers that name a version of this kind.
+        # For each other entry with `after:`: unpublished pointer -> its target, if that is of our kind.
         self.sighted: dict[ShareFolder, dict[str, Target]] = {}
         self.scanned_at = -math.inf  # when the last completed scan began
         self.flushed_at = -math.inf  # when a drain last asked for every file
         self.share = share
         self.scanner = scanner
-        self._open: dict[str, Seen] = {}  # includes each file that is unpublished, busy or in doubt
-        self._leaving: set[str] = set()  # gone while they were busy
+        self._pending: dict[str, Seen] = {}  # includes each file that is unpublished, busy or in doubt
+        self._leaving: set[str] = set()  # files that disappeared while they were being published
         self._last_scan = -math.inf
-        # Files of games are live: they are published while they are written, and never settle.
-        self._live = KINDS[share.kind].has_games
+        # Files of games are published while they are written, and never settle.
+        self._has_games = KINDS[share.kind].has_games
         # Whether a file may be published while it grows. A pointer (an entry with `after:`) may not.
         self._appends = KINDS[share.kind].appends and not share.after
         # Whether `early.py` applies. A mirror that sends whole saves has its own rules.
         self._finishes_singly = share.finishes_early and not share.sends_saves
         self._unsettled: list[str] = []  # the files that never settle, as of the last scan
-        self._first_empty: dict[str, float] = {}  # by pattern: when an empty file was first tried
+        # By pattern (a path with its numbers masked, as in `step-#.pt`): when an empty file was first tried.
+        self._first_empty: dict[str, float] = {}
         self._early = EarlyFinish(share.settle_seconds, lambda name: self.seen[name].done is not None)
 
     def forget_idle(self) -> None:
         """Forget every file that is not being published, so that the next scan finds it anew."""
         self.seen = {name: seen for name, seen in self.seen.items() if seen.busy}
-        self._open = dict(self.seen)
+        self._pending = dict(self.seen)
 
     def try_again(self, name: str) -> None:
         """Have a file published although it has not changed."""
         if name in self.seen:
             self.seen[name].done = None
-            self._open[name] = self.seen[name]
+            self._pending[name] = self.seen[name]
 
     def open_names(self) -> list[str]:
         """Return the files that may be unpublished or in doubt."""
-        return list(self._open)
+        return list(self._pending)
 
     def to_examine(self) -> list[str]:
         """Return the files that the next partial scan has to cover, even if they have not changed."""
-        return [*[name for name, seen in self._open.items() if not seen.busy], *self.renames.targets]
+        return [*[name for name, seen in self._pending.items() if not seen.busy], *self.renames.targets]
 
     @property
     def needs_scans(self) -> bool:
-        """Whether a decision is open that no change in the folder will announce.
+        """Whether scans must go on even if nothing changes, for example to see a settle time run out.
 
-        Games that are only in doubt can wait for the slow poll: their lines are published.
+        A file of games that is only in doubt can wait for an idle folder's slow poll: its lines are
+        published.
         """
-        return any(self.changes()) if self._live else bool(self._open) or self.renames.is_following
+        return any(self.changes()) if self._has_games else bool(self._pending) or self.renames.is_following
 
     def busy_and_gone(self, found: Container[str], gone: Iterable[str]) -> set[str]:
         """Return the files that are still being published, although their last scan lacked them."""
@@ -222,21 +233,22 @@ class Settling:
 
     def changes(self) -> Iterator[tuple[str, float]]:
         """Yield each file that waits for publication, with the time of its oldest unpublished change."""
-        waiting = (name for name, seen in self._open.items() if seen.done != seen.signature)
-        return ((name, self.seen[name].changed_at) for name in waiting if not self._stays(name))
+        waiting = (name for name, seen in self._pending.items() if seen.done != seen.signature)
+        return ((name, self.seen[name].changed_at) for name in waiting if not self._is_held_back(name))
 
     def is_flushed(self, name: str) -> bool:
         """Return whether a flush has published a file, which shows no change since.
 
-        Where times have whole seconds, it is among the `changes` all the same, to be read once more.
+        This is only about a database with coarse file times (`Seen.may_hide_a_write`). Its `done` gets an
+        mtime of 0, so that it stays among the `changes` and is read once more. It is not unsent, though.
         """
         seen = self.seen[name]
         return -math.inf < self.flushed_at <= seen.done_at and seen.done == seen.signature._replace(mtime=0)
 
     def is_untried(self, name: str, signature: Signature) -> bool:
-        """Return whether a file still has this signature, and awaits the first attempt to publish it so."""
+        """Return whether a file still has this signature, and this state awaits its first attempt."""
         seen = self.seen.get(name)
-        if seen is None or seen.signature != signature or self._stays(name):
+        if seen is None or seen.signature != signature or self._is_held_back(name):
             return False
         return seen.done != signature and max(seen.tried_at, seen.done_at) < seen.since
 
@@ -249,7 +261,7 @@ class Settling:
         """Return whether a file of this pattern was finished empty before this one was written."""
         return self._first_empty.get(pattern_of(name), math.inf) < self.seen[name].since
 
-    def _stays(self, name: str) -> bool:
+    def _is_held_back(self, name: str) -> bool:
         return name in self.unfinished or name in self.held
 
     def never_settles(self, name: str) -> bool:
@@ -270,9 +282,11 @@ class Settling:
 
     def can_finish(self, names: Iterable[str], deadline: float) -> bool:
         """Return whether any of these files may still be published before `deadline`."""
-        settle = 0.0 if self._live else self.share.settle_seconds
+        settle = 0.0 if self._has_games else self.share.settle_seconds
         files = (self.seen[name] for name in names if not (self._is_abandoned(name) or name in self.held))
+        # A file that may grow waits for the settle time only once. Any other waits anew after each change.
         start = attrgetter("first_found" if self._appends else "since")
+        # Before its second scan, a file may still turn out to be marked.
         return any(seen.busy or seen.scans < 2 or start(seen) + settle < deadline for seen in files)
 
     def skipped(self, limit: int) -> dict[str, str]:
@@ -299,8 +313,10 @@ class Settling:
     ) -> list[str]:
         """Process one scan, and return the names that are ready to publish.
 
-        With `gone`, the scan is partial. An extra scan, between two polls, follows the last one too
-        closely to confirm a mark.
+        If `gone` is None, `found` has every file. Otherwise the scan is *partial*: `found` has the changed
+        files and those of `to_examine`, `gone` has those that disappeared, and all others are unchanged and
+        cost nothing. An extra scan, between two regular polls, follows the last one too closely to serve as
+        the second scan of a marked file.
         """
         self._forget_gone(found, [name for name in self.seen if name not in found] if gone is None else gone)
         self._last_scan = now
@@ -325,7 +341,7 @@ class Settling:
                 self._note_unsettled(name, seen, now)
                 settling.append(name)
         ready = self._without_overtaking(ready, settling)
-        return ready if self._live else self.in_order(ready, found)
+        return ready if self._has_games else self.in_order(ready, found)
 
     def _finished_early(self, found: Mapping[str, Signature], now: float) -> set[str]:
         """Pass a scan to `EarlyFinish`, and return the changed files that need not settle."""
@@ -340,11 +356,11 @@ class Settling:
             for name, seen in ((name, self.seen[name]) for name in found)
             if now < seen.since + self.share.settle_seconds and seen.done != seen.signature and not seen.busy
         }
-        # A whole file is judged with the others in its folder, which a partial scan lacks.
+        # A whole zip file may have to wait for the other files in its folder, which a partial scan lacks.
         folders = tuple({name[: name.rfind("/") + 1] for name, change in changes.items() if change.is_whole})
         beside = (name for name in self.seen if name.startswith(folders)) if folders else ()
-        # A file that looked whole is on trial for the settle time. If we left it out, it would seem deleted,
-        # and files named like it would have to settle.
+        # `EarlyFinish` watches a file that looked whole for the settle time (`on_trial`). If we left that
+        # file out, it would seem deleted, and later files named like it would have to settle.
         names = (name for name in (*beside, *self._early.on_trial()) if name in self.seen)
         present = {name: self.seen[name].signature for name in names if name not in self._leaving}
         return self._early.process_scan(present, changes, now)
@@ -359,11 +375,11 @@ class Settling:
             self.seen[name].last_found = self._last_scan
         gone = [name for name in known if not self.seen[name].busy]
         self._leaving = {name for name in (*self._leaving, *known) if name not in found}.difference(gone)
-        if not self._live and not self.share.as_:
+        if not self._has_games and not self.share.as_:
             self._follow_renames(gone, found)
         for name in gone:
             del self.seen[name]
-            self._open.pop(name, None)
+            self._pending.pop(name, None)
             self.scanner.forget(name)
             self.pacers.pop(name, None)
             self.refused.pop(name, None)
@@ -382,36 +398,41 @@ class Settling:
             seen.scans = 0
         seen.last_found = now
         if seen.done != signature or seen.busy or seen.is_in_doubt:
-            self._open[name] = seen
+            self._pending[name] = seen
         else:
-            self._open.pop(name, None)
+            self._pending.pop(name, None)
         return seen
 
     def may_try(self, name: str, now: float) -> bool:
-        """Return whether a file needs a publication, and neither an attempt nor a pause is in the way."""
+        """Return whether a file is changed or in doubt, and is not busy, `unfinished` or delayed."""
         seen = self.seen[name]
         if seen.busy or name in self.unfinished:
             return False
         if seen.done == seen.signature and not seen.is_in_doubt:
             return False
-        return now >= seen.not_before or self._is_urgent(seen)
+        return now >= seen.not_before or self._is_wanted_by_drain(seen)
 
     def _has_paused_writer(self, name: str, seen: Seen, now: float) -> bool:
-        """Return whether a file is open for writing and shorter than its last version, and so must wait."""
+        """Return whether a file is open for writing and shorter than its last version, and so must wait.
+
+        A trainer that overwrites `best.pt` may pause for longer than the settle time. Some programs never
+        close their files, so the wait is limited to `_OPEN_SECONDS`.
+        """
         if name not in self.scanner.being_written or self.scanner.is_marked(name, seen.signature):
             return False
         # A writer alone shows nothing: a mapped or growing file stays open between its saves.
         is_shorter = seen.done is not None and seen.signature.size < seen.done.size
         return is_shorter and now < seen.changed_at + _OPEN_SECONDS
 
-    def _is_urgent(self, seen: Seen) -> bool:
+    def _is_wanted_by_drain(self, seen: Seen) -> bool:
         """Return whether a drain has asked for a file since its last attempt. It then skips all pacing."""
         return self.flushed_at > seen.tried_at
 
     def _note_unsettled(self, name: str, seen: Seen, now: float) -> None:
+        """Note that a file is not finished yet, and have `status` report it if that has lasted too long."""
         seen.unsettled_since = min(seen.unsettled_since, now)
         is_overdue = now > seen.unsettled_since + self.share.settle_seconds + _UNSETTLED_SECONDS
-        if is_overdue and not (self._live or self._appends):
+        if is_overdue and not (self._has_games or self._appends):
             self._unsettled.append(name)
 
     def _without_overtaking(self, ready: list[str], settling: list[str]) -> list[str]:
@@ -427,7 +448,7 @@ class Settling:
         return self.scanner.modified(name, self.seen[name].signature)
 
     def in_order(self, names: Iterable[str], found: Mapping[str, Signature]) -> list[str]:
-        """Sort names as they are to be signed: the oldest first."""
+        """Sort names in the order of publication: the oldest first."""
 
         def order(name: str) -> Position:
             seen_at = round(1000 * self.seen[name].since) if name in self.seen else 0
@@ -436,13 +457,14 @@ class Settling:
         return sorted(names, key=order)
 
     def is_database(self, name: str) -> bool:
-        """Return whether a file is published at the pace of its snapshots, and in no order."""
-        return self._live or (self._appends and self.seen[name].evidence is Evidence.SNAPSHOT)
+        """Return whether a file is a database or has games. Such files follow a pacer, in no order."""
+        return self._has_games or (self._appends and self.seen[name].evidence is Evidence.SNAPSHOT)
 
     def revives(self, name: str) -> bool:
         """Return whether a file undoes the withdrawal or expiry of its name even with the same content.
 
-        It does if it was renamed to this name, or has waited for the end of a name that took its place.
+        It does if it was renamed to this name since startup, or if a conflicting name has kept it from being
+        published (`Seen.waited`).
         """
         seen = self.seen[name]
         return seen.waited or (name in self.renames.targets and not seen.preexisting)
@@ -470,12 +492,12 @@ class Settling:
                 same_file = names.get(old.done.identity(), ())
                 links = [other for other in same_file if self.seen[other].since < old.last_found]
                 self.renames.disappeared(name, old.done, links)
-        # The scan before may have found the new name already.
+        # If the previous scan found the new name already, a partial scan may lack it now.
         others = {name for group in names.values() for name in group}.difference(gone, self._leaving, found)
         self.renames.update({**found, **{name: self.seen[name].signature for name in sorted(others)}})
 
     def _pace(self, name: str, seen: Seen, now: float) -> None:
-        """Give a changed database a pacer, and notify that if the writer has paused."""
+        """Give a changed database a pacer, and notify the pacer if the writer has paused."""
         pacer = self.pacers.setdefault(name, SnapshotPacer())
         if now - seen.since >= _PAUSE_SECONDS:
             pacer.came_to_rest(now)
@@ -483,7 +505,7 @@ class Settling:
     def _reading(self, name: str, seen: Seen, now: float, *, is_early: bool) -> Reading | None:
         """Return how to read a file that has changed or is in doubt; None if it has to wait."""
         state = seen.signature
-        is_done = seen.done == state
+        is_done = seen.done == state  # It looks unchanged, and is read only because it is in doubt.
         is_marked = seen.scans >= 2 and self.scanner.is_marked(name, state)
         is_finished = is_done or is_marked or is_early or now - seen.since >= self.share.settle_seconds
         if not self._is_due(name, seen, now, is_finished):
@@ -492,8 +514,8 @@ class Settling:
         return Reading(
             guarded=self._is_guarded(seen, now),
             finished=(state.size, state.mtime) if is_finished else None,
-            thorough=is_done or self._is_last_chance(seen),
-            may_pass=pacer is None or is_done or self._is_urgent(seen) or pacer.may_pass(now),
+            thorough=is_done or self._drain_needs_full_hash(seen),
+            may_pass=pacer is None or is_done or self._is_wanted_by_drain(seen) or pacer.may_pass(now),
         )
 
     def _is_due(self, name: str, seen: Seen, now: float, is_finished: bool) -> bool:
@@ -503,13 +525,13 @@ class Settling:
         while it grows.
         """
         if seen.done == seen.signature:  # It is only in doubt.
-            return self._is_last_chance(seen) or self._has_rested(name, seen, now)
+            return self._drain_needs_full_hash(seen) or self._has_rested(name, seen, now)
         if self.is_database(name):
-            return self._is_urgent(seen) or self.pacers[name].allowed(now)
+            return self._is_wanted_by_drain(seen) or self.pacers[name].allowed(now)
         if is_finished:
             return True
-        was_refused = seen.rewritten_at < math.inf and seen.since <= seen.tried_at
-        if was_refused and self._is_guarded(seen, now):
+        was_called_unfinished = seen.rewritten_at < math.inf and seen.since <= seen.tried_at
+        if was_called_unfinished and self._is_guarded(seen, now):
             return False  # The store would call this state unfinished again.
         return self._appends and now >= seen.first_found + self.share.settle_seconds
 
@@ -517,10 +539,10 @@ class Settling:
         """Return whether the store is to refuse this file if it was rewritten and is not finished."""
         return self._appends and now < seen.rewritten_at + _REWRITE_SECONDS
 
-    def _is_last_chance(self, seen: Seen) -> bool:
-        """Return whether a drain has this file hashed in full."""
+    def _drain_needs_full_hash(self, seen: Seen) -> bool:
+        """Return whether to hash a file in full because a drain is the last chance to find a change."""
         is_worth_it = seen.evidence is Evidence.TIMES or seen.signature.size <= _DRAIN_REHASH_BYTES
-        return self._is_urgent(seen) and is_worth_it
+        return self._is_wanted_by_drain(seen) and is_worth_it
 
     def _has_rested(self, name: str, seen: Seen, now: float) -> bool:
         """Return whether a file in doubt has been unchanged for long enough to be hashed again.
