@@ -1,1 +1,1 @@
-"""The decisions behind `mirror: true`: which files are one save, and what a deletion ends."""
+"""The decisions behind `mirror: true`: which files to send together, and when a deleted file expires."""

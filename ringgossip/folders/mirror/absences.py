@@ -1,15 +1,13 @@
 """Track the names that the cluster still lists although a mirrored folder lacks their files.
 
-A name is *listed* in the cluster's catalog until it *ends*, by a withdrawal or by expiry. One that the folder
-lacks is either
+A published name such as `step-5.pt` is *listed* in the cluster's catalog until it *ends*, by a withdrawal or
+by expiry. If the folder has no such file, the reason matters:
 
-- *deleted*: a mirror has seen it in this folder, so a later checkpoint may end it; or
-- *left behind*, by an earlier folder or a trainer that is gone. Its absence says nothing, so it stays until
-  the user runs `expire`.
+- It was *deleted*: we have seen it in this folder. Its name may end once `step-6.pt` has replaced it.
+- It was *left behind*: we published it from another folder, or its author is a *lost trainer*, a node that is
+  gone. Nothing shows that it is unwanted, so it stays until the user runs `expire`.
 
-Pinned and offloaded names are neither: they always stay. A *delivery* is another author's file that
-`deliver:` has put into the folder. `settling.seen` has each file's `signature` (size, times and inode), and
-as `done` the signature with which it was last published or refused.
+A name that the user has pinned, or offloaded to other nodes, is *protected*: it always stays.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -39,10 +37,12 @@ class Deletion:
     at: float
     record: Record
     used_at: float  # when our copy was last found not to be idle
-    was_held: bool  # We still had it, so we have been running since its deletion, and know who else has it.
-    save: Save | None  # during which it was deleted, perhaps without files; None if the peer was down
+    # We still had its content, so we have been running since the deletion, and know which nodes have it.
+    was_held: bool
+    # The burst of changes in which it was deleted, even if that wrote no file; None if the peer was down.
+    save: Save | None
     replaced_by: list[Record] = field(default_factory=list)  # successors found by size, not by name
-    is_of_several_saves: bool = False  # It took a checkpoint together with its successor, as `rm -r` does.
+    is_of_several_saves: bool = False  # A checkpoint and its successor were deleted together, as by `rm -r`.
 
     def is_of(self, listed: Record) -> bool:
         """Return whether `listed` is still the version that was deleted.
@@ -56,7 +56,8 @@ class Deletion:
     def moment(self) -> float:
         """A key that groups the deletions of one save: normally 0, so that they are judged together.
 
-        A folder that is never quiet has one endless save. There, the time of the deletion is the key.
+        If a program never pauses, all its changes look like one endless save. The key is then the time of the
+        deletion, so that only files that vanished in the same scan are judged together.
         """
         is_endless = self.save is not None and self.save.is_endless
         return self.at if is_endless else 0.0
@@ -72,13 +73,16 @@ class Absences:
         self._query = core.query
         self._is_protected = partial(is_protected, core.query)
         self._is_abandoned = partial(is_abandoned, core.query)
-        # With `as:`, all files are versions of one name. A plain share of models is followed only to warn.
+        # With `as:`, all files are versions of one name, so deleting a file ends no name. Models that are
+        # shared without `mirror` are tracked only to warn that deleted ones pile up on other nodes.
         self._is_on = not share.as_ and (share.mirror or share.kind == "models")
         self.known: dict[str, None] = {}  # names that were in the folder, and are not known to be deleted
         self.deleted: dict[str, Deletion] = {}
-        self.unseen: set[str] = set()  # those of both that were in it only before it was mirrored
-        self._from_elsewhere: list[Record] = []  # by an earlier data folder, or from an earlier folder
-        self._of_lost_trainers: list[Record] = []
+        # Names in `known` or `deleted` that were published without `mirror`, and that no scan has found yet.
+        self.unseen: set[str] = set()
+        # Left behind by this node: published from another folder, or with an earlier data folder.
+        self._from_elsewhere: list[Record] = []
+        self._of_lost_trainers: list[Record] = []  # left behind by other nodes
         self._not_found_yet: set[str] = set()  # published by an earlier run, and in no scan since
 
     # --- inputs -----------------------------------------------------------------------------------
@@ -89,11 +93,12 @@ class Absences:
             return
         for record in filter(None, map(self.listed, names)):
             if is_rollback(record):
-                continue  # The user has brought it back, and not into the folder.
+                continue  # `rollback` restored it in the cluster but not in the folder. That is no deletion.
             self.known[record.name] = None
             self._not_found_yet.add(record.name)
             if not is_mirrored(record):
-                self.unseen.add(record.name)  # Until 0.4.0, `offload` left no mark in the record.
+                # The file may be missing because it was offloaded: until 0.4.0, records did not show that.
+                self.unseen.add(record.name)
 
     def scanned(
         self, settling: Settling, found: Mapping[str, Signature], gone: Collection[str] | None = None
@@ -101,18 +106,17 @@ class Absences:
         """Update the known names from a scan, and return those that it has not found.
 
         They may be deleted or only unreadable; the caller checks, and calls `note_deletions`. A deleted file
-        that is back no longer counts as deleted. With `gone`, the scan is partial, and that names the files
-        which have vanished. Call this before `Settling` processes the scan and forgets those files.
+        that is back no longer counts as deleted. `gone` is None after a full scan. After a partial scan,
+        `found` has only the examined files, and `gone` names those that have vanished.
+
+        Call this before `Settling` processes the scan and forgets the vanished files.
         """
         if not self._is_on:
             return []
         # A file becomes known once it is published. Until then, its deletion has nothing to end.
         for name in settling.seen if gone is None else (*found, *gone):
-            if (
-                name in settling.seen
-                and settling.seen[name].done is not None
-                and name not in settling.refused
-            ):
+            was_published_or_refused = name in settling.seen and settling.seen[name].done is not None
+            if was_published_or_refused and name not in settling.refused:
                 self.known[name] = None
         for name in self.deleted.keys() & found.keys():
             del self.deleted[name]
@@ -147,9 +151,10 @@ class Absences:
         self.deleted = {name: self.deleted[name] for name in filter(self._deleted_version, self.deleted)}
 
     def reclaim(self, settling: Settling) -> None:
-        """Have the files published again that are still in our folder, but whose names another node ended.
+        """Republish the files that are still in our folder although another node has ended their names.
 
         While this trainer is unreachable, another takes it for lost and expires its checkpoints.
+        `is_cut_off` is then true of their records.
         """
         for record in filter(self._query.is_cut_off, self._query.records(self._share.kind)):
             seen = settling.seen.get(record.name)
@@ -190,12 +195,12 @@ class Absences:
         return found
 
     def expirable(self, now: float) -> list[Record]:
-        """Return what the command `expire` ends: what the folder lacks, of ours and of lost trainers."""
+        """Return the records that the command `expire` ends: the absent ones, ours and lost trainers'."""
         orphans = [record for record in self.orphans() if self._is_abandoned(record, now)]
         return self.own_absent() + self.deleted_deliveries(now) + orphans
 
     def orphans(self) -> list[Record]:
-        """Return what lost trainers have left behind."""
+        """Return the records that lost trainers have left behind, if still listed and not protected."""
         current = (record for record in self._of_lost_trainers if self._query.record(record.key) == record)
         return [
             record for record in current if not (self._query.unlisted(record) or self._is_protected(record))
@@ -211,7 +216,7 @@ class Absences:
         return [record for record in self._all_deleted() if record.origin == self._core.name]
 
     def deleted_deliveries(self, now: float) -> list[Record]:
-        """Return the deleted versions of trainers that are gone."""
+        """Return the versions of lost trainers that `deliver:` had put here, and that were then deleted."""
         delivered = (record for record in self._all_deleted() if record.origin != self._core.name)
         return [record for record in delivered if self._is_abandoned(record, now)]
 
@@ -223,8 +228,8 @@ class Absences:
         """Return our listed version of a name; without one, that of another trainer's mirror."""
         if (ours := self.listed(name)) is not None or not self._share.mirrors_models:
             return ours
-        counting = self._query.latest(self._share.kind, name)
-        return counting if counting is not None and is_mirrored(counting) else None
+        latest = self._query.latest(self._share.kind, name)
+        return latest if latest is not None and is_mirrored(latest) else None
 
     def _deleted_version(self, name: str) -> Record | None:
         """Return the record of a deleted name, if it is still the version that was deleted."""

@@ -1,11 +1,10 @@
-"""Remember which save added each name of a mirror, by the time at which that save was published.
+"""Remember when each name was added to a mirrored folder, because only a later file can replace another.
 
-A later version does not make a name later: an evaluator's results in `checkpoint-2` must not let it replace
-`checkpoint-4`. After a restart, the records give these times.
+A trainer saves `checkpoint-2/` and then `checkpoint-4/`. An evaluator then writes its results into
+`checkpoint-2/`. That folder now has the newest version, but must not replace `checkpoint-4/`. So a name keeps
+the time of the *save* that first added it: the set of files that the program wrote together.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. These
-times decide whether a file is later than a deleted one, and so may replace it. A *pattern* is a path with its
-numbers and ids masked, such as `step-#/rank#.pt`.
+After a restart, the published records give these times.
 """
 
 from collections.abc import Collection
@@ -14,7 +13,7 @@ from typing import Final
 from ringgossip.content.order import folders_above, pattern_of, position
 from ringgossip.content.record import Record
 
-_CONTINUES: Final = 60_000  # milliseconds for which a folder is new
+_NEW_FOLDER_MS: Final = 60_000  # milliseconds for which a folder is new
 
 
 class Additions:
@@ -28,23 +27,27 @@ class Additions:
     def note(self, record: Record) -> None:
         """Record when a published name was added, unless that is known already.
 
-        For a first version, that is normally its time of publication. Otherwise it is the record's position
-        in its series, which defaults to the time at which the file was saved.
+        For a first version, that is normally its time of publication. Otherwise it is the time by which its
+        author sorts it among similar names (`position`), which defaults to when the file was saved.
         """
         if record.name in self.times:
             return
         # `since` is the sequence at which the name last ended, or 0.
         is_first = record.sequence == record.life.since + 1
-        # Files that are found together at a start may have been copied, in any order.
-        # They are `preexisting`; if their author has given them a `position`, that orders them instead.
-        is_dated = is_first and not (record.life.preexisting and record.life.position)
-        at = record.life.published_at if is_dated else position(record)[0]
-        # A file that is added to the new folder of a save continues that save, unless it is the next step.
-        parent, _ = pattern = _pattern_in_folder(record.name)
-        if pattern not in self._patterns and 0 < at - self._folders.get(parent, at) < _CONTINUES:
+        # The files found at startup (`preexisting`) may have been copied there in any order. If their author
+        # has given them a `position`, that orders them.
+        if is_first and not (record.life.preexisting and record.life.position):
+            at = record.life.published_at
+        else:
+            at, *_tie_breakers = position(record)
+        # `step-5/optimizer.pt` follows within a minute of `step-5/model.pt`, which created the folder: both
+        # are one save. But `run/step-6.pt` repeats the pattern of `run/step-5.pt`, so it is the next save.
+        parent, _ = folder_and_pattern = _pattern_in_folder(record.name)
+        is_new_pattern = folder_and_pattern not in self._patterns
+        if is_new_pattern and 0 < at - self._folders.get(parent, at) < _NEW_FOLDER_MS:
             at = self._folders[parent]
         self.times[record.name] = at
-        self._patterns.add(pattern)
+        self._patterns.add(folder_and_pattern)
         for folder in folders_above(record.name):
             self._folders[folder] = min(at, self._folders.get(folder, at))
 
@@ -68,4 +71,5 @@ class Additions:
 
 
 def _pattern_in_folder(name: str) -> tuple[str, str]:
+    """Return a name's parent folder ("" at the top), and its pattern: the path with its numbers masked."""
     return "".join(folders_above(name)[-1:]), pattern_of(name)

@@ -4,7 +4,7 @@ A mirror takes a quiet folder for the end of a *save*, the files that a program 
 no change for the *settle time*. Two kinds of file would prevent that for ever, so they do not count:
 
 - A *log* has no checkpoint format, has only grown, and has stayed open or kept growing for the settle time.
-- A *restless* file, such as a heartbeat, is rewritten again and again, and no save takes it along.
+- A *restless* file, such as a heartbeat, is rewritten again and again without being sent as part of a save.
 
 Both are known by what happens to them, and not by their names.
 """
@@ -19,20 +19,21 @@ from ringgossip.kinds import KINDS
 
 _MAX_LOG_RATE: Final = 1e6  # bytes per second. A checkpoint in an unknown format grows faster.
 _APPENDS: Final = 3  # A log is reopened for each line; a checkpoint may pause once or twice.
-_AFTER_REWRITE: Final = 60.0  # A log may be begun again, but more often a checkpoint is being overwritten.
-_REWRITES: Final = 4  # A program may write its pointer two or three times in one save.
+# Seconds for which a rewritten file must grow to count as a log. Most such files are overwritten checkpoints.
+_AFTER_REWRITE: Final = 60.0
+_REWRITES: Final = 4  # A program may write a file such as `latest` two or three times in one save.
 
 
 @dataclass(slots=True)
 class Habit:
     """What has happened to one file since it was found."""
 
-    first: Signature  # since then it has only grown
+    first: Signature  # its size, times and inode at `grows_since`
     grows_since: float
     changed_at: float = -math.inf
     was_rewritten: bool = False
     appends: int = 0
-    rewrites: int = 0  # since the last quiet moment, or the last save that took it along
+    rewrites: int = 0  # since it was last sent, or was unchanged for the settle time
     rewritten_since: float = math.inf
     is_log: bool = False
     is_restless: bool = False
@@ -66,9 +67,10 @@ class Habit:
         checkpoint format.
         """
         age = now - self.grows_since
-        # `appends`: files of this kind are published while they grow.
-        is_guarded = KINDS[share.kind].appends  # The store itself detects a rewritten file of that kind.
-        settle = max(share.settle_seconds, _AFTER_REWRITE if self.was_rewritten and not is_guarded else 0.0)
-        is_slow = is_guarded or current.size - self.first.size <= _MAX_LOG_RATE * age
-        is_going_on = is_open or (self.appends >= _APPENDS and self.changed_at >= self.grows_since + settle)
-        return age >= settle and is_slow and is_going_on
+        # For a kind whose files are published while they grow, the store itself detects a rewrite. Neither
+        # the longer wait nor the limit on growth is needed then.
+        store_checks = KINDS[share.kind].appends
+        settle = max(share.settle_seconds, _AFTER_REWRITE if self.was_rewritten and not store_checks else 0.0)
+        is_slow = store_checks or current.size - self.first.size <= _MAX_LOG_RATE * age
+        is_in_use = is_open or (self.appends >= _APPENDS and self.changed_at >= self.grows_since + settle)
+        return age >= settle and is_slow and is_in_use

@@ -1,8 +1,9 @@
 """Find the files of a mirror that have changed since the last scan, and classify them.
 
 A *save* is the set of files that a program writes together, such as a model and its optimizer state. Logs,
-databases and *deliveries* (files that `deliver:` has put here) change too, but are no part of any save. A
-file's `Habit` counts its appends and rewrites, by which a log is recognised.
+databases and *deliveries* (other nodes' files that `deliver:` has put here) change too, but belong to no
+save. Otherwise a growing `train.log` would make a save seem to go on for ever. A file's `Habit` counts its
+appends and rewrites, by which a log is recognised.
 
 A *pattern* is a path with its numbers and ids masked, such as `step-#/rank#.pt`. `settling.seen` has each
 file's `signature` (size, times and inode), and as `done` the signature with which it was last published or
@@ -36,7 +37,7 @@ class Changes:
 
     def __init__(self, settling: Settling) -> None:
         self._settling = settling
-        self._marks = settling.scanner
+        self._marks = settling.scanner  # the last scan's findings, such as which files have a writer
         self._settle = settling.share.settle_seconds
         self.states: dict[str, Signature] = {}  # as of the last scan
         self.habits: dict[str, Habit] = {}
@@ -64,15 +65,16 @@ class Changes:
     def recognise_logs(self, names: Iterable[str], now: float) -> None:
         """Decide anew which of these files are logs."""
         share = self._settling.share
-        for name in filterfalse(self._is_not_written, names):
+        for name in filterfalse(self._is_delivered_or_pruned, names):
             seen = self._settling.seen[name]
             habit = self.habits[name]
-            # `may_be_logs` has the unpublished files without a checkpoint format. A log that is missing from
-            # it stays a log only if that is because it is published.
             if name not in self._marks.may_be_logs:
-                habit.is_log &= seen.done == seen.signature  # An empty file may have got a header since.
+                # The file is either published as it is, or has a checkpoint's format. A log stays one only in
+                # the first case: an empty file that looked like a log may have got a checkpoint's header.
+                habit.is_log &= seen.done == seen.signature
             elif not habit.is_log:
-                # The writer of a checkpoint may pause with the file open, but has closed the earlier ones.
+                # Staying open suggests a log. But if the program has closed `step-5.bin`, an open
+                # `step-6.bin` is a checkpoint whose writer has paused.
                 is_open = name in self._marks.being_written and pattern_of(name) not in self._closed_patterns
                 habit.is_log = habit.looks_like_a_log(seen.signature, now, share, is_open=is_open)
 
@@ -89,10 +91,13 @@ class Changes:
     def goes_alone(self, name: str) -> bool:
         """Return whether a file is no part of any save, like a log. `Settling` then decides about it."""
         is_database = name in self._marks.databases or self._settling.seen[name].evidence is Evidence.SNAPSHOT
-        return self._is_not_written(name) or self.habits[name].is_log or is_database
+        return self._is_delivered_or_pruned(name) or self.habits[name].is_log or is_database
 
-    def _is_not_written(self, name: str) -> bool:
-        """Return whether a change is a delivery, or a deletion: verl prunes `actor/` in each save."""
+    def _is_delivered_or_pruned(self, name: str) -> bool:
+        """Return whether a name changed only by a delivery, or because files inside it were deleted.
+
+        For example, the trainer verl deletes `actor/` from an older checkpoint folder in each save.
+        """
         return name in self._marks.deliveries or self._settling.unfinished.get(name) == PARTLY_DELETED
 
     def shape(self, names: Iterable[str]) -> Shape:

@@ -4,7 +4,8 @@ A sharded checkpoint is completed by one file that is written last: the index of
 `.metadata` of a PyTorch distributed checkpoint. If a program is killed while it overwrites the shards, some
 are newer than that file. Old and new shards would then load together without any error.
 
-`found` is the result of a scan. `records.counting(name)` is the latest published version by any author.
+`found` maps each file of a scan to its size, times and inode. `records.counting(name)` is the latest
+published version by any author, or None.
 """
 
 from collections.abc import Mapping
@@ -41,11 +42,11 @@ def _why_by_index(shard: str, found: Mapping[str, Signature], records: ShareReco
     if index is None or records.counting(index) is None:
         return ""  # There is no earlier save to protect.
     shards = shard_names(index, shard_count(shard))
-    if index not in found:  # Another trainer has saved the last one, or this one has cleared its folder.
+    if index not in found:  # The published index is another trainer's, or our trainer has cleared its folder.
         is_whole = all(name in found for name in shards)
         return "" if is_whole or shard == index else "the other shards of its save are missing"
-    later = [name for name in shards if name in found and found[name].mtime > found[index].mtime]
-    if shard not in later or later == shards:
+    newer_than_index = [name for name in shards if name in found and found[name].mtime > found[index].mtime]
+    if shard not in newer_than_index or newer_than_index == shards:
         return ""
     return f"only some shards were saved again; if they belong together, touch {index}"
 
@@ -55,9 +56,9 @@ def _why_by_metadata(shard: str, found: Mapping[str, Signature], records: ShareR
 
     It stays if it was overwritten, and the `.metadata` that we publish beside it is older or missing.
     """
-    before = records.counting(shard) if shard.endswith(".distcp") else None
-    if before is None or before.life.modified_ns == found[shard].mtime:
-        return ""  # It is new, or was delivered.
+    published = records.counting(shard) if shard.endswith(".distcp") else None
+    if published is None or published.life.modified_ns == found[shard].mtime:
+        return ""  # It is no `.distcp` file, is new, or is the published version, as delivered to us.
     metadata = join(dirname(shard), METADATA)
     # `is_counting`: the latest version of that name is ours.
     if not records.is_counting(metadata):

@@ -2,14 +2,16 @@
 
 A trainer writes `model.pt`, and is killed while it writes `optimizer.pt`. That file is truncated (`cut` in
 the code), fails its format check and is not sent. Sending `model.pt` alone would give readers new weights
-beside an old optimizer. So a truncated file *holds* its *partners*: the files that are usually saved with it.
+beside an old optimizer. So a truncated file *holds* back its *partners*: the files usually saved with it.
 
-A *save* is the set of files that a program writes together. A *shape* counts files by *pattern*: their path
-with its numbers and ids masked. `usual.beside(shape)` is what recent saves with these patterns had in common.
+Earlier *saves*, the sets of files that the program wrote together, show which those are. Names change from
+save to save, so they are compared by *pattern*: the path with its numbers and ids masked. A `Shape` is a
+`Counter` of patterns, such as one `model-#.pt` and one `optimizer-#.pt`. `Usual.beside(shape)` returns the
+shape that recent saves with these patterns had in common; it is empty if there were none. `usual <= shape`
+then means that `shape` has enough files of each pattern for a complete save.
 
-Shapes are `Counter`s, so `usual <= shape` means that `shape` has at least the usual number of files of each
-pattern: enough for a whole save. `unsent.saves` maps each changed file that is not sent yet to its save, and
-`save.files` maps each file of a save to its own shape.
+`unsent.saves` maps each changed file that is not sent yet to its save, and `save.files` maps each file of a
+save to its own shape.
 """
 
 from collections.abc import Mapping
@@ -34,7 +36,8 @@ class Holds:
         self._unsent = unsent
         self._learner = learner
         self._usual = learner.usual
-        self._first_cuts: dict[str, Save] = {}  # the first truncated save of each pattern without examples
+        # For each pattern whose partners are unknown: the first save in which such a file was truncated.
+        self._first_cuts: dict[str, Save] = {}
 
     def update(self, now: float) -> None:
         """Note the truncated files of the last scan, and replace `unsent.held` with their partners."""
@@ -55,6 +58,7 @@ class Holds:
         }
 
     def _note_cut(self, cut: str, save: Save) -> None:
+        """Mark a file of `save` as truncated, and update `_first_cuts` if its partners are unknown."""
         save.cut.add(cut)
         # After a restart, only the published records show what is usual.
         self._learner.catch_up()
@@ -70,10 +74,10 @@ class Holds:
         nothing would ever be sent.
         """
         if usual := self._usual.beside(save.files[cut]):
-            rest = {name: shape for name, shape in save.files.items() if not self._unsent.is_cut(name)}
+            intact = {name: shape for name, shape in save.files.items() if not self._unsent.is_cut(name)}
             # There are enough intact files for a whole save, so several saves have run together.
-            if usual <= total(rest.values()):
-                return self._left_over_before(cut, rest, usual)
+            if usual <= total(intact.values()):
+                return self._left_over_before(cut, intact, usual)
             return self._unsent_beside(cut, usual)
         is_first = self._first_cuts[pattern_of(cut)] is save
         partners = self._unsent_beside(cut, save.shape) if is_first else []
@@ -92,19 +96,19 @@ class Holds:
             if cut in save.files and not patterns.keys().isdisjoint(save.files.get(name, ()))
         ]
 
-    def _left_over_before(self, cut: str, rest: Mapping[str, Shape], usual: Shape) -> list[str]:
-        """Return the files of a killed save that no quiet moment separates from a whole one.
+    def _left_over_before(self, cut: str, intact: Mapping[str, Shape], usual: Shape) -> list[str]:
+        """Return the partners of `cut` among the `intact` files of several saves that were taken for one.
 
-        A program that saves often is killed in step 3 just after step 2, or is restarted at once and saves
-        step 4. Those steps must be sent. What remains of step 3 was written last before `cut`.
+        A program saves step 2, is killed while it writes `optimizer-3`, restarts and saves step 4, all with
+        no long pause. Steps 2 and 4 must be sent. Only `model-3`, written just before `cut`, must stay.
         """
         modified = self._settling.modified
         # The files that are still in the folder (`states`), and are no newer than `cut`.
-        before = [name for name in rest if name in self._changes.states and modified(name) <= modified(cut)]
+        older = [name for name in intact if name in self._changes.states and modified(name) <= modified(cut)]
         # Divide them into saves of the usual shape, and take the last if it is incomplete. Of `model-2`,
         # `optimizer-2` and `model-3`, that is `model-3`.
-        left_over = last_part({name: rest[name] for name in sorted(before, key=modified)}, usual)
+        left_over = last_part({name: intact[name] for name in sorted(older, key=modified)}, usual)
         # Hold it only if the other files make a whole save without it. Otherwise it is part of the only whole
         # save here, which must be sent.
-        others = total(shape for name, shape in rest.items() if name not in left_over)
+        others = total(shape for name, shape in intact.items() if name not in left_over)
         return [name for name in left_over if name in self._unsent.saves] if usual <= others else []

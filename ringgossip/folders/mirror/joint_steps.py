@@ -1,13 +1,13 @@
 """Decide how an author treats a checkpoint that several machines save: rule 7 of `docs/mirrors.md`.
 
-A *step* is a checkpoint folder such as `step-5/`. If several machines save into it, it is *joint*, and the
-files of each are its *share*. Two questions arise:
+Machine A writes `step-5/rank0.pt` to its disk, and machine B writes `step-5/rank1.pt` to its own. A job needs
+both to resume. Such a checkpoint folder is a *joint step*, and each machine's files in it are its *share*.
 
-- Must a folder that was published as one artifact be sent file by file, so that readers can merge the shares?
-- When may a share that the program has deleted *end*, that is, expire on the other nodes too?
+- If each machine publishes `step-5/` as one artifact, readers get only one share. `must_merge` detects that.
+- If A deletes its share, other nodes keep their copies until both shares of `step-6/` have a copy.
 
-A `Verdict` has deleted files, their successors, and a `Standing`. From best to worst, the successors have a
-copy elsewhere (`REPLACED`), are unsent, were deleted too, or do not exist.
+A `Verdict` has deleted files, the later files that take their place (*successors*), and a `Standing`. From
+the lowest and best, the successors have a copy elsewhere, are unsent, were deleted too, or do not exist.
 """
 
 from collections.abc import Callable, Iterable
@@ -21,8 +21,8 @@ from ringgossip.folders.mirror.replacing import Standing, Verdict
 def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
     """Return whether two machines have saved different files into a folder that each lists as one artifact.
 
-    Readers get only the version that counts, so both machines end theirs and send its files singly. The one
-    that notices first keeps `file_names` in its end, because the other may never see its version.
+    `ours` and `rival` are their versions of the folder. Readers get only the latest version, `counting`. So
+    if this returns True, the caller withdraws `ours` and publishes its files singly.
     """
     # `file_names` has hashes of the names inside a folder. Records from before 0.7.0 lack it.
     if not (ours.life.file_names and rival.life.file_names):
@@ -30,22 +30,25 @@ def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
     if abs(ours.life.saved_at - rival.life.saved_at) > SAME_STEP:
         return False  # Another run uses the same names.
     if rival.withdrawn:
+        # The other machine has noticed first. It put `file_names` into its withdrawal to signal that, because
+        # we may never see the version that it withdrew.
         return True
     later, earlier = (ours, rival) if counting == ours else (rival, ours)
-    # Merge if readers would lose a file: the folder that counts has `rank1.pt`, but not `rank0.pt`.
+    # Merge if readers would lose a file: the later folder has `rank1.pt`, but not `rank0.pt`.
     return lacks_parts(later.life.file_names, of=earlier.life.file_names)
 
 
 def step_of_deleted(verdict: Verdict, steps: Steps, is_our_file: Callable[[Record], bool]) -> Step | None:
-    """Return the step that deleted files were in, if their end depends on other machines; else None.
+    """Return the step that deleted files were in, if their expiry depends on other machines; else None.
 
-    It does if the step is joint or lacks files of the step before, unless one of our own successors is in the
-    same folder.
+    It depends on them if the step is joint, or lacks files that the previous step had: another machine's
+    share may be yet to arrive.
     """
     step = next(filter(None, map(steps.of, verdict.records)), None)
     if step is None or not (step.is_joint or step.lacks_files):
         return None
-    # After a failover, `run-1/` has `step-5.pt` of one trainer and `step-6.pt` of the next.
+    # After a failover, `run-1/` has `step-5.pt` of one trainer and `step-6.pt` of the next, and so looks
+    # joint. A successor of ours in the same folder shows that it holds a whole run, and is no step.
     inside = (new for new in verdict.successors if new.name.startswith(step.folder))
     return None if any(map(is_our_file, inside)) else step
 
@@ -60,15 +63,20 @@ def with_other_machines(
 ) -> Verdict:
     """Judge deleted files of a step by the later steps of all machines, instead of by our own files.
 
-    If each machine rotated its share alone, the loss of one would leave the halves of two steps. The first
-    step of a job that has become smaller stays with the last full one: it is what shows new readers that the
-    steps after it are complete.
+    Otherwise A would expire its share of `step-5/` once its share of `step-6/` has a copy. If B then failed
+    with its share of `step-6/` unsent, half of each step would remain.
+
+    If a job goes on with fewer ranks from `step-6/`, that step stays with the last full one, `step-5/`. It
+    shows new readers that the equally small steps after it are complete.
+
+    `is_in_folder` says whether our folder has a file, and `standing_of` rates a later step's files.
     """
-    # `saved` is what the job itself wrote. A later step does not replace additions, such as an evaluator's
-    # results, that have no successor of their own.
-    if verdict.standing > Standing.SUCCESSOR_UNSENT and not {*verdict.records} <= {*step.saved}:
+    # `saved` has the files that the job itself wrote. A later step does not replace other files, such as an
+    # evaluator's results, unless they have successors of their own.
+    lacks_successors = verdict.standing > Standing.SUCCESSOR_UNSENT
+    if lacks_successors and not {*verdict.records} <= {*step.saved}:
         return verdict
-    # The later steps that have as many files of each pattern as this one, the oldest first.
+    # The later steps that have a counterpart for every file of this one, the oldest first.
     full = steps.replacing(step, verdict.successors)
     if not any(is_in_folder(file) for other in full for file in other.saved):
         return verdict._replace(standing=Standing.NO_SUCCESSOR)

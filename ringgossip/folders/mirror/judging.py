@@ -3,10 +3,11 @@
 A trainer saves `step-6.pt` and deletes `step-5.pt`. That is a *rotation*, and the old name should *end*:
 expire everywhere. After `rm -r`, or a save that was killed halfway, the other nodes must keep their copies.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. A
-*pattern* is a path with its numbers and ids masked, such as `step-#/rank#.pt`. The *successors* of deleted
-files are later files with the same patterns or, failing that, nearly as many bytes. Files that were saved
-together and deleted together get one `Verdict`, whose `Standing` is, from best to worst:
+`step-6.pt` is the *successor* of `step-5.pt` because it is later and has the same *pattern*: the path with
+its numbers and ids masked. If no names match, later files with nearly as many bytes can be the successors.
+
+A *save* is the set of files that a program writes together, such as a model and its optimizer state. Files
+that were saved together and deleted together get one `Verdict`. Its `Standing` is, from the lowest and best:
 
 - `REPLACED`: another node or the bucket has successors;
 - `SUCCESSOR_UNSENT`: successors exist, but only here;
@@ -50,12 +51,13 @@ class Judge:
         self._current_save: Save | None = None
 
     def scanned(self, settling: Settling, missing: Collection[str], save: Save | None) -> None:
-        """Note the current save, and which save has added each file, also of those that are `missing` now."""
+        """Note the current save, and when each file was added, including the just deleted `missing` ones."""
         self._current_save = save
         for deletion in filter(None, map(self._absences.deleted.get, missing)):
             self._additions.note(deletion.record)
         for name in settling.seen:
-            if name not in self._additions.times and (record := self._finished(settling, name)) is not None:
+            is_new = name not in self._additions.times
+            if is_new and (record := self._record_on_disk(settling, name)) is not None:
                 self._additions.note(record)
         if len(self._additions.times) > len(settling.seen) + len(self._absences.deleted):
             self._additions.keep_only({*settling.seen, *self._absences.deleted})
@@ -78,36 +80,38 @@ class Judge:
         replace it by bytes, as when each checkpoint has an unrelated name. That is tried `GRACE` seconds
         after the deletion, once all files of that save are published.
         """
-        present = filter(None, (self._finished(settling, name) for name in settling.seen))
+        present = filter(None, (self._record_on_disk(settling, name) for name in settling.seen))
         files = {record.name: self._file(record) for record in (*present, *deleted)}
         # `adds_up`: a data set may be replaced by the files of many later saves together, unlike a model.
         later = LaterSaves(files.values(), adds_up=self._share.kind != "models")
         # A folder that changed while the peer was down may be from a backup, and so older than what it lacks.
         # For such deletions, the files that were there at startup (`preexisting`) are no successors.
-        is_down = any(self._absences.deleted[record.name].save is None for record in deleted)
+        was_down = any(self._absences.deleted[record.name].save is None for record in deleted)
         saved = (
             file
             for name, file in files.items()
             if name not in settling.seen or not settling.seen[name].preexisting
         )
-        since_start = LaterSaves(saved if is_down else (), adds_up=self._share.kind != "models")
+        since_start = LaterSaves(saved if was_down else (), adds_up=self._share.kind != "models")
         # By author, the save that added them, and the save that deleted them. `moment` is 0, except in a
         # folder that is never quiet: that has one endless save, so the time of deletion separates groups.
         groups: dict[tuple[str, int, Save | None, float], list[File]] = {}
         for record in deleted:
             file, deletion = files[record.name], self._absences.deleted[record.name]
             groups.setdefault((record.origin, file.added_at, deletion.save, deletion.moment), []).append(file)
-        for (_, _, save, _), gone in groups.items():
+        for (_author, _added_at, save, _moment), gone in groups.items():
             verdict = (since_start if save is None else later).by_pattern(gone)
             deletion = self._absences.deleted[gone[0].record.name]
-            if verdict.standing <= Standing.SUCCESSOR_UNSENT or save is None:
+            has_successors_in_folder = verdict.standing <= Standing.SUCCESSOR_UNSENT
+            if has_successors_in_folder or save is None:
                 yield verdict
                 continue
-            # The result is kept: by the time of its upload, that save may have been deleted too.
-            if not deletion.replaced_by and now >= deletion.at + GRACE and save.files.keys() <= files.keys():
-                beside = map(files.__getitem__, _may_replace_by_bytes(settling, save, verdict.records))
+            # Remember the successors in `replaced_by`: the program may delete them before they are uploaded.
+            is_search_due = not deletion.replaced_by and now >= deletion.at + GRACE
+            if is_search_due and save.files.keys() <= files.keys():
+                candidates = map(files.__getitem__, _may_replace_by_bytes(settling, save, verdict.records))
                 # `lacking` are the usual files without which that save was sent; it may have been killed.
-                deletion.replaced_by = later.by_bytes(gone, beside, save.lacking)
+                deletion.replaced_by = later.by_bytes(gone, candidates, save.lacking)
             yield self._by_bytes(verdict, deletion.replaced_by) if deletion.replaced_by else verdict
 
     def _by_bytes(self, verdict: Verdict, successors: list[Record]) -> Verdict:
@@ -131,7 +135,9 @@ class Judge:
     def _mark_several_saves(self, verdicts: list[Verdict]) -> None:
         """Mark the checkpoints that were deleted together with their successor, and that successor.
 
-        A user runs `rm -r` and starts a new run within a minute. Its rotations must not displace the newest.
+        A user deletes `step-5` and `step-6` with `rm -r`, and starts a new run within a minute. That would
+        look like a rotation. Other nodes keep only the last rotated checkpoint for a rollback, so the new
+        run's rotations would soon displace `step-6`. The mark prevents that.
         """
         for verdict in verdicts:
             deletion = self._absences.deleted[verdict.records[0].name]
@@ -182,7 +188,7 @@ class Judge:
             return Standing.SUCCESSOR_UNSENT if unsent else Standing.REPLACED
 
         def is_in_folder(file: Record) -> bool:
-            return self._finished(settling, file.name) is not None
+            return self._record_on_disk(settling, file.name) is not None
 
         # Deleted while the peer was down, and without a successor here: the folder may be from a backup.
         was_down = self._absences.deleted[verdict.records[0].name].save is None
@@ -204,8 +210,9 @@ class Judge:
           them never reached another node.
         - All others stay.
         """
-        # A program that deletes first may yet be killed. Holders then keep what it has deleted for longer.
-        if self._is_saving(settling, verdict, now):
+        # A trainer that deletes step 5 first may yet be killed while it writes step 6. Wait for the outcome:
+        # after a kill the deletion is no rotation, and other nodes keep step 5 for longer.
+        if self._is_writing_successors(settling, verdict, now):
             return False
         if verdict.standing is Standing.REPLACED and self._is_rotation(verdict):
             return True
@@ -213,17 +220,18 @@ class Judge:
             return False
         if verdict.standing is not Standing.SUCCESSOR_UNSENT:
             return verdict.standing is Standing.REPLACED
-        # Otherwise a slow node would fall ever further behind.
-        is_received = any(self._query.is_pulled(record.root) for record in verdict.records)
-        return not is_received and any(map(self._has_reached_nobody, verdict.records))
+        # The trainer saves faster than we can send. Skip this checkpoint, or a slow node would fall ever
+        # further behind.
+        is_downloading = any(self._query.is_pulled(record.root) for record in verdict.records)
+        return not is_downloading and any(map(self._has_reached_nobody, verdict.records))
 
-    def _is_saving(self, settling: Settling, verdict: Verdict, now: float) -> bool:
-        """Return whether the save that has deleted these has yet to send the files that it writes instead."""
+    def _is_writing_successors(self, settling: Settling, verdict: Verdict, now: float) -> bool:
+        """Return whether the save that deleted these files still has unpublished files of their patterns."""
         save = self._absences.deleted[verdict.records[0].name].save
         if save is None or save is not self._current_save or save.is_endless:
             return False
         alike = (name for name in _like_deleted(save.files, verdict) if name in settling.seen)
-        unsent = (name for name in alike if self._finished(settling, name) is None)
+        unsent = (name for name in alike if self._record_on_disk(settling, name) is None)
         return now < save.changed_at + LONGEST_WAIT and any(unsent)
 
     def _is_rotation(self, verdict: Verdict) -> bool:
@@ -245,8 +253,9 @@ class Judge:
     def may_be_a_mistake(self, settling: Settling, verdict: Verdict) -> bool:
         """Return whether to ignore this deletion of another author's files.
 
-        Trainer C deletes a checkpoint that A wrote. Holders keep no protected copy then, only one in the
-        trash. So spread the deletion only if it was part of a save, and the files are replaced.
+        Our trainer deletes a checkpoint that trainer A wrote. If a node other than the author ends a name,
+        the other nodes keep no protected copy, only one in their trash. So spread the deletion only if it was
+        part of a save, and the files are replaced.
         """
         record = verdict.records[0]
         if record.origin == self._core.name:
@@ -267,16 +276,20 @@ class Judge:
             return False
         if any(self._absences.deleted[record.name].is_of_several_saves for record in verdict.records):
             return True
-        found = (
-            settling.seen[new.name].first_found for new in verdict.successors[:1] if new.name in settling.seen
-        )
+        largest = verdict.successors[:1]  # If there is none in the folder, the result is True.
+        found = (settling.seen[new.name].first_found for new in largest if new.name in settling.seen)
         return all(abs(found_at - deletion.at) > LONGEST_WAIT for found_at in found)
 
     def _was_killed(self, settling: Settling, save: Save, verdict: Verdict) -> bool:
-        """Return whether a save wrote a truncated file like the deleted ones, and sent none like them."""
-        cut = (settling.seen.get(name) for name in _like_deleted(save.cut, verdict))
-        # The next run may have deleted that file. If it has changed since, its writer had only paused.
-        if not any(seen is None or seen.since <= save.changed_at for seen in cut):
+        """Return whether the program was killed in `save` while it wrote the successors of deleted files.
+
+        That is so if the save left a truncated file with one of their patterns, and published no such file.
+        """
+        truncated = (settling.seen.get(name) for name in _like_deleted(save.cut, verdict))
+        # None: the file is gone, perhaps deleted by the next run. If it has changed since the save instead,
+        # its writer had only paused.
+        was_left_truncated = any(seen is None or seen.since <= save.changed_at for seen in truncated)
+        if not was_left_truncated:
             return False
         alike = _like_deleted({*save.files, *save.sent}, verdict)
         return not any(self._query.named(self._share.kind, name) for name in alike)
@@ -288,15 +301,19 @@ class Judge:
 
     def is_renamed(self, settling: Settling, record: Record) -> bool:
         """Return whether a deleted name's content is safe under a new name."""
-        moved = self._finished(settling, settling.renames.pending.get(record.name, ""))
+        moved = self._record_on_disk(settling, settling.renames.pending.get(record.name, ""))
         return moved is not None and moved.root == record.root and self._query.is_safe(moved)
 
     def _is_unfinished(self, seen: Seen) -> bool:
-        """Return whether a file may be incomplete. Those of `files` are published while they grow."""
+        """Return whether a file may be incomplete.
+
+        It may if its present state is not yet published or refused (`done`). Some kinds are published while
+        they grow (`appends`), so their files must also have been unchanged for `settle_seconds`.
+        """
         is_recent = seen.last_found < seen.since + self._share.settle_seconds
         return seen.done != seen.signature or (is_recent and KINDS[self._share.kind].appends)
 
-    def _finished(self, settling: Settling, name: str) -> Record | None:
+    def _record_on_disk(self, settling: Settling, name: str) -> Record | None:
         """Return the listed record, of any author, that has the content of a file in the folder.
 
         Return None if the file is missing, unpublished, or may still be being written.

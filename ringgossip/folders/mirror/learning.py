@@ -19,7 +19,7 @@ from ringgossip.folders.sharing.settling import Settling
 
 
 class Learner:
-    """Teaches `usual`. `listed` returns the mirrored records of the kind, and `node` is our name."""
+    """Gives `usual` its examples. `listed` returns the catalog's mirrored records; `node` is our name."""
 
     def __init__(
         self,
@@ -64,27 +64,29 @@ class Learner:
         Each author's files are grouped into saves by the gaps between their times. Logs and files that are
         rewritten all the time are left out.
         """
-        # The files from before the start teach too, but only once they are published.
+        # Files found at startup become examples once they are published. While any is due, read again later.
         from_before = (name for name in self._unsent.saves if self._settling.seen[name].preexisting)
         self._has_read_catalog = not any(map(self._unsent.is_due, from_before))
-        by_author: dict[str, dict[str, int]] = {}
+        by_author: dict[str, dict[str, int]] = {}  # author -> name -> when its save was finished
         records = list(self._listed())
         finished = _finishing_times(records)
         for record in records:
-            # It was sent as part of a save, so take it that the program closes such files. One of that
-            # pattern that is open later has a paused writer, and is no log.
+            # A record with `partners` was sent with other files, as part of a save. Assume that the program
+            # closes such files: if one of this pattern stays open later, it is half written, and not a log.
             if record.life.partners:
                 self._changes.left_closed(record.name)
             habit = self._changes.habits.get(record.name)
             # A record does not list the files in a folder, so its shape is unknown unless our scan has it.
-            is_whole_folder = record.name.endswith("/") and record.name not in self._changes.states
-            if not (is_whole_folder or (habit and (habit.is_log or habit.is_restless))):
+            is_unknown_folder = record.name.endswith("/") and record.name not in self._changes.states
+            if not (is_unknown_folder or (habit and (habit.is_log or habit.is_restless))):
                 by_author.setdefault(record.origin, {})[record.name] = finished[record]
-        # Our own come first. A new machine of a job learns what the shares of the others have in common.
+        # Two rounds: our own saves, and then those of all other authors, for patterns that are still unknown.
+        # A machine that joins a job thus expects the files that the job's other machines have in common.
         for authors in ([by_author.pop(self._node, {})], list(by_author.values())):
             saves = (names for times in authors for names in by_quiet_moments(times, self._settle))
             shapes = [self._changes.shape(names) for names in saves]
-            # The many saves of rank 0 must not make a smaller share an exception.
+            # Count each distinct shape once. Rank 0 may have many saves with extra files, and rank 1 a single
+            # one without. `Usual` would ignore that one as interrupted, and expect the extra files from us.
             if len(authors) > 1:
                 shapes = list({frozenset(shape.items()): shape for shape in shapes}.values())
             for shape in [shape for shape in shapes if not any(map(self.usual.examples, shape))]:

@@ -1,27 +1,24 @@
-"""Decide what becomes of a name that a program has deleted from a mirror: rule 5 of `docs/mirrors.md`.
+"""Decide what happens to a file that was deleted from a mirrored folder: rule 5 of `docs/mirrors.md`.
 
-`absences.py` finds such names, `judging.py` says how far each is from being replaced, and `own_copies.py`
-when our copy is idle. `mirror_report.py` explains those that stay.
+A trainer saves `step-6.pt` and deletes `step-5.pt`. That is a *rotation*, and `step-6.pt` is the *successor*.
+Once another node or the bucket has the successor, `step-5.pt` is *replaced*, and we *end* its name: we sign a
+withdrawal that makes it expire on all nodes. After `rm -r`, no successor remains, so other nodes keep it.
 
-| the name | it expires | our copy |
+We also decide when to release *our copy*, usually a descriptor that keeps the deleted file open.
+
+| the deleted file | its name ends | our copy |
 |---|---|---|
-| is replaced, or renamed and safe | now | goes with it |
-| has a successor that no other node has yet | if no other node has or receives it | goes once idle |
-| has only successors that were deleted too | no | goes once idle |
-| has none | no | stays: it is the last whole one |
+| is replaced, or safe under a new name | now | is released with the name |
+| has a successor that no other node has yet | if no other node has or receives it | is released once idle |
+| has only successors that were deleted too | no | is released once idle |
+| has no successor | no | stays: it is the last complete checkpoint |
 
-A delivered model that the program has deleted is judged like our own once its author is gone, because no
-other node would end it. The targets of pointers stay. Each name gets a withdrawal of its own: a cutoff would
-also end an older best checkpoint.
+Files that were saved together and deleted together get one `Verdict`, whose `standing` is their row in this
+table. Each name still gets its own withdrawal: expiring everything up to `step-5.pt` would also end an older
+checkpoint that the trainer keeps as its best.
 
-To *end* a name is to make it expire on all nodes. A *successor* is a later file that takes the place of a
-deleted one, as `step-6.pt` does for `step-5.pt`. *Our copy* is usually a descriptor that keeps the deleted
-file open. A *pointer* is a file such as `latest.txt` that names a checkpoint. A *step* is a checkpoint folder
-such as `step-5/`. If several machines save into it, it is *joint*, and the files of each are its *share*.
-
-A *verdict* covers the files that were saved together and deleted together. Its *standing* is their row in the
-table; `REPLACED` means that another node or the bucket has their successors. `_report.hold` changes nothing:
-it notes for `status` why names stay.
+`absences.py` finds the deleted files, `judging.py` gives the verdicts, and `own_copies.py` says when our copy
+is idle. `MirrorReport.hold` decides nothing: it only notes for `status` why a name stays.
 """
 
 import math
@@ -48,7 +45,7 @@ _BATCH: Final = 1000  # records signed per pass
 
 
 class Decisions(NamedTuple):
-    """What one pass gives up."""
+    """The names that the caller is to end after a scan, and the copies that it is to release."""
 
     ends: list[tuple[Record, Life]]  # names to expire, each with the terms of its withdrawal
     releases: list[Record]  # versions of which our own copy goes
@@ -68,13 +65,15 @@ class Mirror:
         self.problems = self._report.problems
         self._due = -math.inf
         self.is_tight = False  # The disk has no room for another save.
-        self.needed_shares: set[Record] = set()  # deleted, but a job on several machines may need them
+        # Deleted files that a job on several machines may need. We keep our copy even if other nodes have it.
+        self.needed_shares: set[Record] = set()
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
-        self.stranded: list[Record] = []  # those of `needed_shares` that have to outlast a restart
+        # Those of `needed_shares` that must outlast a restart. The caller copies them into the store.
+        self.stranded: list[Record] = []
 
     @property
     def may_hold_space(self) -> bool:
-        """Whether `scanned` needs the free space even if no further name is missing."""
+        """Whether our copies of deleted files may occupy the disk, so that `scanned` needs its free space."""
         return self._share.mirror and bool(self.absences.deleted or self._copies.ending)
 
     def scanned(
@@ -97,7 +96,7 @@ class Mirror:
             # Note which save has added each file. That decides later which can succeed which.
             self._judge.scanned(settling, missing, save)
         if now < self._due:
-            return Decisions([], [])
+            return Decisions(ends=[], releases=[])
         self._due = now + (len(self.absences.known) + len(self.absences.deleted)) / _NAMES_PER_SECOND
         self._report.begin_pass(settling)
         self.last_good = []
@@ -107,12 +106,18 @@ class Mirror:
         self._copies.forget_released()
         # Drop the deletions of names that have ended or got new content since.
         self.absences.forget_outdated()
-        # Our own files, and those that `deliver:` had put here from trainers that are now gone.
+        # Our own files, and those that we had received from a trainer that is now gone. No other node would
+        # end that trainer's names, so we judge them like ours.
         deleted = self.absences.deleted_records() + self.absences.deleted_deliveries(now)
-        return self._decide(settling, deleted, now, free) if self.may_hold_space else Decisions([], [])
+        if not self.may_hold_space:
+            return Decisions(ends=[], releases=[])
+        return self._decide(settling, deleted, now, free)
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
-        """Apply the table at the top to the `deleted` records, and note for `status` why the others stay."""
+        """Apply the table at the top to the `deleted` records, and note for `status` why any of them stay.
+
+        Whatever the table says, a checkpoint stays while a *pointer*, a file such as `latest.txt`, names it.
+        """
         judge = self._judge
         pointers = self._pointers_by_target(settling)
         ours = (record for record in deleted if record.origin == self._core.name)
@@ -128,19 +133,19 @@ class Mirror:
         self.last_good = judge.before_interrupted_saves(settling, verdicts)
         idle: list[Record] = []
         for verdict in verdicts:
-            step = judge.joint_step(settling, verdict)
-            if step is not None:
-                # Our own next share is not enough: every machine's share of a later step needs a copy.
-                verdict = judge.with_other_machines(settling, verdict, step, now)
+            joint_step = judge.joint_step(settling, verdict)
+            if joint_step is not None:
+                # Several machines have each saved their part of a folder such as `step-5/`. A copy of our
+                # part of `step-6/` is not enough to replace it: every machine's part needs a copy.
+                verdict = judge.with_other_machines(settling, verdict, joint_step, now)
             # A copy is not idle while it is downloaded, may be a delta base, or has no successor.
             self._copies.note_use(verdict, now)
             if _is_named(verdict.records, pointers):
                 self._report.hold(verdict, NAMED, now)
             elif judge.may_end(settling, verdict, now) and not judge.may_be_a_mistake(settling, verdict):
-                # `may_end` is the table's second column. `may_be_a_mistake` concerns only another author's
-                # files, which end only if a save has deleted and replaced them. Ours also end after a
-                # deletion outside a save: by hand, or while the peer was down. Holders then keep them as if
-                # nothing had replaced them.
+                # `may_end` is the table's second column. `may_be_a_mistake` protects another author's files,
+                # unless a save has deleted and replaced them. Our own files end even if they were deleted by
+                # hand or while the peer was down, but that is no rotation: see `_end`.
                 is_rotation = not judge.is_outside_a_save(settling, verdict)
                 ends |= {record: _end(record, verdict, is_rotation=is_rotation) for record in verdict.records}
             elif verdict.standing is Standing.REPLACED:
@@ -148,7 +153,7 @@ class Mirror:
                 # replaced files only wait, for a few seconds or for the save in progress.
                 if judge.may_be_a_mistake(settling, verdict):
                     self._report.hold(verdict, NOT_OURS, now)
-            elif step is None:
+            elif joint_step is None:
                 self._report.hold(verdict, REASONS[verdict.standing], now)
                 if self._copies.is_idle(verdict, now):
                     idle += verdict.records
@@ -161,9 +166,10 @@ class Mirror:
         return Decisions(list(ends.items())[:_BATCH], releases)
 
     def _keep_beside_other_trainers(self, deleted: list[Record]) -> None:
-        """Keep our copies of deleted files if another trainer saved in the same series at about that time.
+        """Keep our copies of deleted files if another trainer saved similar names at about the same time.
 
-        Those whose names have ended also go into `stranded`, which the caller moves into the store.
+        That trainer may be another rank of our job, and its machine may fail with the only other copy. Files
+        whose names have already ended also go into `stranded`.
         """
         query = self._query
         self.needed_shares.update(filter(query.has_other_trainer, filter(query.is_ours, deleted)))
@@ -172,10 +178,10 @@ class Mirror:
         self.stranded += ended
 
     def _keep_share(self, verdict: Verdict, now: float) -> None:
-        """Keep our copy of a deleted share of a joint step that is not replaced yet.
+        """Keep our copy of our part of a deleted checkpoint that several machines have saved together.
 
-        A copy on another machine of the job is not enough. That machine may be lost before it has sent its
-        share of the next step, and the job must then resume from this one.
+        We and machine B each save half of `step-5/`, and our trainer deletes our half. B's copy of it is not
+        enough: if B fails before it has sent its half of `step-6/`, the job must resume from `step-5/`.
         """
         self._report.hold(verdict, REASONS[verdict.standing], now)
         ours = list(filter(self._query.is_ours, verdict.records))
@@ -189,6 +195,7 @@ class Mirror:
         for key, target in self._query.pointers().items():
             if target.kind == self._share.kind:
                 pointers.setdefault(target.name, set()).add(key)
+        # `sighted` has the pointers that our scans have found but not yet published, by `share:` entry.
         for share, targets in settling.sighted.items():
             for name, target in targets.items():
                 key = ArtifactKey(share.kind, self._core.name, name)
@@ -204,12 +211,17 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
 
 
 def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:
-    """Return the terms on which a deleted name ends. Without a rotation, holders treat it as unreplaced."""
+    """Return the terms of the withdrawal that ends a deleted name.
+
+    Other nodes keep the last rotated checkpoint for a rollback, until the next rotation displaces it. Any
+    other deletion may be a mistake, so it is marked `BY_NOTHING`, and later deletions do not displace it.
+    """
     how = Replaced.BY_PATTERN if verdict.is_by_pattern else Replaced.BY_OTHER_NAMES
     return end_of(record, how if is_rotation else Replaced.BY_NOTHING, verdict.successors[:MAX_NAMED])
 
 
 def _end_of_renamed(record: Record) -> Life:
+    """Return the terms of the withdrawal that ends the old name of a renamed file."""
     if record.life.versions > 1:
         return Life(renamed=True)  # The name keeps its history.
     series = record.series or mirror_series(record.kind, record.name)

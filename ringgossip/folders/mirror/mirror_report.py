@@ -59,12 +59,14 @@ class MirrorReport:
         return [*self._held_back(), *self._not_followed()] if self._share.mirror else [*self._piled_up()]
 
     def _held_back(self) -> Iterator[Problem]:
+        """Yield the warnings about deleted files that the other nodes must still keep."""
         folder = self._share.folder
         for why, names in self._held.items():
             text = f"names deleted from {folder} stay in the cluster, because {why}: {_some(names)}"
             fetch = f"`ringgossip wait {self._share.kind} {shlex.quote(names[0])}` fetches a copy"
             yield problem("mirror_holds_back", text, f"{fetch}; if you need none of them, {self._remedy()}")
-        # A folder that is sent as a unit has only lost files. It is not published again in that state.
+        # The program has deleted some files from a folder that is sent as a unit, such as `checkpoint-5/`.
+        # The remainder is not published, so other nodes keep the full version.
         if pruned := sorted(filter(self._absences.listed, self._partly_deleted)):
             text = (
                 f"other nodes keep all files of the partly deleted checkpoints in {folder}: {_some(pruned)}"
@@ -80,6 +82,7 @@ class MirrorReport:
             yield problem("mirror_holds_back", text, remedy)
 
     def _not_followed(self) -> Iterator[Problem]:
+        """Yield the warnings about published names whose files this mirror has never seen."""
         folder = self._share.folder
         # `unseen` files vanished before the folder became a mirror, so no later save will end them.
         followed = self._absences.deleted.keys() - self._absences.unseen
@@ -100,7 +103,8 @@ class MirrorReport:
             yield problem("left_behind", text, remedy)
 
     def _piled_up(self) -> Iterator[Problem]:
-        # A record with a series or an expiry time already has a rule that ends it.
+        """Yield a warning if many checkpoints were deleted from a folder that is shared without `mirror`."""
+        # A record with a series or an expiry time already has a retention rule that will remove it.
         count = sum(not (record.series or record.expires_at) for record in self._absences.deleted_records())
         if count >= _PILE:
             text = f"other nodes keep {count:,} checkpoints that were deleted from {self._share.folder}"

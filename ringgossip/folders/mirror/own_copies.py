@@ -1,12 +1,13 @@
-"""Free the disk space of the models that a program has deleted from a mirror.
+"""Free the disk space of the models that a program has deleted from a mirrored folder.
 
-Our own copy, usually an open descriptor, takes up the space that the program meant to free. So it goes once
-it is *idle*: it has a successor, and no node or bucket receives it, or a delta against it. If the disk has no
-room for the next save, all these copies go at once. A program that deletes and saves at once is faster
-than a scan, so on such a *tight* disk no model is kept open in the first place.
+A trainer deletes `step-5.pt` to make room. We still have *our copy*, usually an open descriptor, so the space
+is not freed. We release the copy once it is *idle*: a *successor* such as `step-6.pt` exists, and no node or
+bucket is receiving `step-5.pt`, or a delta against it. A `Verdict` has such deleted files and their
+successors.
 
-A *successor* is a later file that takes the place of a deleted one. A `Verdict` has the files that were saved
-and deleted together, and their successors.
+If the disk has no room for the next checkpoint, we release all these copies at once. Even that is too late
+for a trainer that deletes and saves between two scans. So while `lacks_room_for_a_save` is true, the peer
+keeps no model open in the first place.
 """
 
 from collections import Counter
@@ -33,7 +34,8 @@ class OwnCopies:
         self._query = query
         self._absences = absences
         self._judge = judge
-        self.ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
+        # Versions whose names have expired, but which we still hold, as we do while a node downloads them.
+        self.ending: dict[Record, None] = {}
 
     def note_ended(self, records: Iterable[Record]) -> None:
         """Follow the copies of these versions after their names have expired."""
@@ -70,7 +72,7 @@ class OwnCopies:
         ones. Renamed files stay, because they take no extra space.
         """
         if self._share.kind != "models":
-            return []  # The files of other kinds do not repeat each other.
+            return []  # A later checkpoint makes an earlier one redundant, but a later data file does not.
         all_copies = [*deleted, *self.ending]
         records = all_copies if free < _GROWTH * _largest_save(all_copies) else idle
         held = filter(self._query.holds, dict.fromkeys(filter(self._query.is_ours, records)))

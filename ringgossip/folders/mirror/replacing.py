@@ -1,16 +1,18 @@
-"""Whether files that were deleted from a mirrored folder are replaced: rule 5 of `docs/mirrors.md`.
+"""Find the files that replace those deleted from a mirrored folder: rule 5 of `docs/mirrors.md`.
 
-Files that were saved together and deleted together are judged together. They are replaced
+A trainer writes `step-5/rank0.pt` and `step-5/rank1.pt` together, as one *save*, and later deletes both. The
+other nodes must keep them until later files, their *successors*, take their place. There are two ways:
 
-- *by pattern*, when a later save has added as many files of each of their patterns;
-- *by bytes*, when the save that deleted them is complete, and has nine tenths of their bytes.
+- *By pattern.* A pattern is a path with its numbers and ids masked, here `step-#/rank#.pt`. A later save must
+  add as many files of each pattern, so `step-6/rank0.pt` alone is not enough.
+- *By bytes*, for unrelated names such as `otter.pt` and `heron.pt`. The save that deleted the files must be
+  complete, and have nine tenths of their bytes.
 
-A file counts only in the same folder or in a new one, so one seed of a sweep does not replace another. A data
-set is written in many saves, so for other kinds than models all later saves add up.
+A successor must be in the same folder or in a new one, so one seed of a sweep does not replace another. A
+data set is written in many saves, so for other kinds than models all later saves count together (`adds_up`).
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. A
-*pattern* is a path with its numbers and ids masked, such as `step-#/rank#.pt`. The files that replace deleted
-ones (`gone`) are their *successors*.
+`gone` is always a group of files that were saved together and deleted together. A `Shape` is a `Counter` of
+patterns.
 """
 
 from bisect import bisect_right
@@ -35,7 +37,7 @@ class Standing(IntEnum):
 
 
 class File(NamedTuple):
-    """A listed name that is finished in the folder, or was deleted from it."""
+    """A published file that is either complete in the folder, or was deleted from it."""
 
     record: Record
     added_at: int  # when its name first appeared, in Unix milliseconds; the same for all files of a save
@@ -45,7 +47,7 @@ class File(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The standing of deleted files that end together."""
+    """The standing of deleted files that expire together."""
 
     records: list[Record]
     standing: Standing
@@ -67,8 +69,9 @@ class _Index:
     def successors(self, gone: list[File]) -> list[Record]:
         """Return one file for each deleted one, from the nearest later saves that have enough; else none.
 
-        A program may add its best model after the rest of a save was sent, so each pattern may have a save of
-        its own. Killed saves all lack their last files, and so still do not add up to a whole one.
+        If no single save has them all, each pattern may come from a different one: a program may add
+        `best-6.pt` after the rest of step 6 was sent. Several interrupted saves still do not pass for a
+        complete one, because they all lack the files that are written last.
         """
         if matching := self._in_one_save(gone):
             return matching
@@ -90,8 +93,9 @@ class _Index:
         if self._adds_up:
             return _matching(gone, merge(*(_after(files, added_at) for files in by_pattern), key=_added_at))
         tried = set()
-        # Two saves within the settle time are published as one, and the second may replace the first.
-        # Hence the `- 1`. A fitting save has every pattern, so the rarest one leads to all candidates.
+        # Steps 5 and 6 get the same `added_at` if they are saved only seconds apart. The `- 1` includes that
+        # time, and `_follows` then orders them. A matching save has every pattern, so it is enough to try the
+        # saves that have the rarest one.
         for file in _after(min(by_pattern, key=len), added_at - 1):
             if (save := (file.record.origin, file.added_at)) not in tried:
                 tried.add(save)
@@ -114,7 +118,8 @@ class LaterSaves:
     def by_pattern(self, gone: list[File]) -> Verdict:
         """Judge deleted files by the names of later ones.
 
-        The successor that has a copy may have been deleted too, if rotation is faster than the link.
+        They are `REPLACED` if successors are in the folder, and successors have a copy elsewhere. These need
+        not be the same: on a slow link, step 6 may be copied but already deleted, and step 7 not yet copied.
         """
         records = [file.record for file in gone]
         nearest = _largest_first(self._all.successors(gone))
@@ -126,7 +131,8 @@ class LaterSaves:
     def by_bytes(self, gone: list[File], saved: Iterable[File], lacking: Shape) -> list[Record]:
         """Return the files that replace deleted ones whose names show no successor; none if none do.
 
-        `saved` are files of the save that deleted them, and `lacking` the usual ones that it lacks.
+        `saved` are files of the save that deleted them. `lacking` counts the files that earlier saves usually
+        had, and that this one lacks.
         """
         added_at = gone[0].added_at
         if self._adds_up:
@@ -156,7 +162,7 @@ def _after(files: list[File], added_at: int) -> Iterator[File]:
 
 
 def _follows(file: File, gone: list[File]) -> bool:
-    """Return whether a file that is still there was written after, and beside, deleted ones of its save."""
+    """Return whether `file` still exists, is in the same folder as the `gone` files, and is newer."""
     if file.is_deleted or folders_above(file.record.name) != folders_above(gone[0].record.name):
         return False
     return all(position(file.record) > position(old.record) for old in gone)
@@ -185,13 +191,14 @@ def _may_replace(new: File, old: Record) -> bool:
     `old` must be below the home of `new`. If they are folders that are one artifact each, `new` must not lack
     files that `old` has.
     """
-    # A program is killed after `rank0`, and saves both ranks again. `rank1` is added later, but is a partner.
-    if new.is_deleted and _have_left_together(new.record, old):
+    # A program is killed after `rank0.pt`, restarts, and saves both ranks. `rank1.pt` has the same pattern
+    # and was added later, but is part of the same checkpoint. If both are deleted, it is no successor.
+    if new.is_deleted and _were_sent_together(new.record, old):
         return False
     return old.name.startswith(new.home) and not is_thinner(new.record, old)
 
 
-def _have_left_together(record: Record, other: Record) -> bool:
-    """Return whether two records were published in one batch."""
+def _were_sent_together(record: Record, other: Record) -> bool:
+    """Return whether two records were published in one batch. `partners` is empty for a file sent alone."""
     is_simultaneous = (record.origin, record.life.published_at) == (other.origin, other.life.published_at)
     return is_simultaneous and bool(record.life.partners)

@@ -1,9 +1,9 @@
 """Reconstruct the saves that a program has made while the peer was down, from the times of their files.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. A
-running peer sees the pauses between saves. At startup it has only the gaps between mtimes, and the *usual*
-files: those that earlier saves had in common. A *shape* counts files by *pattern*: their path with its
-numbers and ids masked.
+At startup the peer finds `model-5.pt`, `optimizer-5.pt` and `model-6.pt`. Readers must get the first two
+together, because they are one *save*. A running peer sees the pauses between saves, but now it has only the
+gaps between mtimes, and the *usual* files: those that earlier saves had in common. Saves are compared by
+*shape*: the number of files of each *pattern*, which is a path with its numbers and ids masked.
 
 `unsent.saves` maps each changed file that is not sent yet to its save. `seen[name].done` is None for a file
 that is neither published nor refused.
@@ -38,7 +38,7 @@ class EarlierSaves:
     def reconstruct(self, names: list[str]) -> None:
         """Group the files that were found at startup into saves, and add the unpublished ones to `unsent`.
 
-        The files that the peer's last run has published count as the part of their save that is sent.
+        If the peer published some files of a save before it stopped, those go into `Save.sent`.
         """
         seen = self._settling.seen
         if all(seen[name].done is not None for name in names):
@@ -63,7 +63,7 @@ class EarlierSaves:
             # `beside` returns what saves with these patterns usually have.
             lacking = (self._usual.beside(shape) - shape).keys()
             patterns = self._changes.shape(later).keys()
-            # The later files fill a gap, and repeat no pattern of which the save has enough.
+            # The later files supply a missing pattern, and repeat none of which the save already has enough.
             if patterns & lacking and patterns & shape.keys() <= lacking:
                 saves[-1] += later
             else:
@@ -71,10 +71,12 @@ class EarlierSaves:
         return saves
 
     def take_over_recent(self, written: Mapping[str, Shape]) -> None:
-        """Move unsent files from just before startup into the current save, which has `written` these.
+        """Move unsent files from just before startup into the current save.
 
-        The peer may have started in the middle of a save, and times do not show how long a file was written.
-        They are part of it unless the program has begun to write such files again.
+        `written` are the files that this scan has found changed. The peer starts after `model-5.pt` was
+        written, and then sees `optimizer-5.pt` appear. An mtime does not show how long a write took, so the
+        model joins that save if it is less than a minute older. If the peer sees `model-6.pt` instead, the
+        repeated pattern shows that a new save has begun.
         """
         modified = self._settling.modified
         # One minute before the newest write, in nanoseconds.
@@ -87,7 +89,7 @@ class EarlierSaves:
             if save.is_preexisting and modified(name) > since
         )
         for save in list(dict.fromkeys(recent))[::-1]:
-            # Merged or not, its files now leave in the batch of the current save.
+            # Merged or not, its files are now sent in the batch of the current save.
             save.is_preexisting = False
             unsent = {
                 name: shape for name, shape in save.files.items() if self._unsent.saves.get(name) is save

@@ -1,12 +1,14 @@
-"""Where a job can resume: what `wait --all --delivered` restores, leaves out and warns of.
+"""Find the checkpoint from which a job can resume, for the command `wait --all --delivered`.
 
-A *step* is a checkpoint folder such as `step-5/`. If several machines save into it, it is *joint*, and the
-files of each are its *share*. A step is *broken* if it lacks a share, or if no living node has one of its
-files. For example, a machine is lost before it has sent its share of step 6. The job must then resume from
-step 5, and a file such as `latest` must name step 5 again.
+Machines A and B each save their own files, their *share*, into checkpoint folders such as `step-5/`. Such a
+folder is a *step*, and is *joint* if it has several shares. B fails before it has sent its share of
+`step-6/`. The job must then resume from `step-5/`, and a file such as `latest` must name that step again.
 
-A *record* is the signed description of one version, and its *root* is the hash of the content. A *pattern* is
-a path with its numbers and ids masked, such as `step-#/rank#.pt`.
+`step-6/` is *partial*: it lacks files that the job's previous step (`Step.before`) had. A step is *broken* if
+it is partial, or if no living node has one of its files.
+
+The steps of a job have one *pattern*: the path with its numbers and ids masked, such as `step-#/`. A *record*
+is the signed description of one version of a file, and its *root* is the hash of the content.
 """
 
 import re
@@ -64,6 +66,7 @@ def why_broken(step: Step, is_lost: Callable[[Record], bool]) -> str:
     """Return why no job can resume from a step; empty if one can."""
     if step.is_partial:
         return step.why_partial()
+    # Lost files matter here only in a job on several machines, and with an earlier step to go back to.
     is_of_a_job = step.before is not None and (
         step.is_joint or step.before.is_joint or step.before.lacks_files
     )
@@ -94,12 +97,12 @@ def resume_points(steps: Steps, is_lost: Callable[[Record], bool]) -> Iterator[R
 def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
     """Return the broken or expired step with which a file such as `latest` was sent; "" if none.
 
-    Such a file probably names a step from which the job cannot resume. If it was sent with the whole step of
-    `point` too, nothing shows which of the two it names.
+    A `latest` that was sent with the broken `step-6/` probably names it, and the job cannot resume from
+    there. The result is the same if it was sent with `point.step` too: nothing shows which one it names.
     """
-    # Skip a name's first version (`since` is where it last ended, or 0), and a version that was published no
-    # later than the first file of the whole step.
-    if record.sequence <= record.life.since + 1 or record.life.published_at <= point.step.time[0]:
+    # `since` is the sequence at which the name was last withdrawn or expired, or 0.
+    is_first_version = record.sequence <= record.life.since + 1
+    if is_first_version or record.life.published_at <= _first_published_at(point.step):
         return ""
     pattern = pattern_of(point.step.folder)
 
@@ -109,28 +112,39 @@ def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
     # A record's partners are the files that were sent in one save with it.
     folders = {folder for name in partners_of(record) for folder in steps_above(name)}
     if steps_above(record.name):
-        return ""
+        return ""  # The file is itself inside a step.
     later = (folder for folder in folders if numbers(folder) > numbers(point.step.folder))
     # `inside` is empty once all files of a folder are withdrawn or expired.
     ended = {folder for folder in later if not steps.inside(folder)}
     return max(ended | (folders & {step.folder for step in point.broken}), default="")
 
 
+def _first_published_at(step: Step) -> int:
+    """Return when the first file of a step was published, in Unix milliseconds."""
+    published_at, _saved_at = step.time
+    return published_at
+
+
 def is_content_at(step: Step, name: str, root: bytes) -> bool:
-    """Return whether a file outside a step had this root when the step was saved."""
-    stated = (partners_of(file).get(name) for file in step.files)
-    return any(map(root.startswith, filter(None, stated)))
+    """Return whether a file outside a step, such as `latest`, had this root when the step was saved."""
+    # A record names the files that were sent with it, each with the first bytes of its root.
+    prefixes = (partners_of(file).get(name) for file in step.files)
+    return any(map(root.startswith, filter(None, prefixes)))
 
 
 def earlier_pointer(content: bytes, later: Record, broken: str, step: Step) -> bytes | None:
     """Return what a file such as `latest` contained when `step` was saved; None if that is unknown.
 
-    An author keeps no earlier version of its own file, so in a job of two machines the only one is lost with
-    the other machine. Try the numbers of `step` in place of those of `broken`. The hash shows if that is it.
+    `content` and `later` are the file's present bytes and record, which were sent with the folder `broken`.
+
+    Our trainer has overwritten "step-5" with "step-6". An author keeps no earlier version of its own file, so
+    the only copy may have been on the machine that failed. Guess the old content by putting the numbers of
+    `step` in place of those of `broken`, and verify the guess by its hash.
     """
     earlier = dict(zip(numbers(broken), numbers(step.folder)))
 
     def renumber(digits: re.Match[bytes]) -> bytes:
+        """Replace one number, and keep its zero padding: `0006` becomes `0005`."""
         number = earlier.get(int(digits[0]), int(digits[0]))
         return b"%0*d" % (len(digits[0]) if digits[0].startswith(b"0") else 1, number)
 
@@ -146,18 +160,18 @@ def partial_steps(steps: Steps, wall_time: float, path_of: Callable[[Record], st
     `path_of` returns where our mirror has a file, or "" for that of another author.
     """
     return [
-        problem("delivery_incomplete", f"{why}, so readers keep {point.step.folder}", _release(step, path_of))
+        problem("delivery_incomplete", f"{why}, so readers keep {point.step.folder}", _advice(step, path_of))
         for point in resume_points(steps, is_lost=lambda _: False)
         for step, why in point.broken.items()
-        if wall_time >= step.time[0] / 1000 + _REPORT_AFTER
+        if wall_time >= _first_published_at(step) / 1000 + _REPORT_AFTER
     ]
 
 
-def _release(step: Step, path_of: Callable[[Record], str]) -> str:
+def _advice(step: Step, path_of: Callable[[Record], str]) -> str:
     """Return the advice for a partial step: the command with which the user declares it whole."""
     file = max(step.files, key=lambda file: (bool(path_of(file)), file.size))
-    words = ["ringgossip", "publish", file.kind, path_of(file) or file.name, "--name", file.name]
-    command = shlex.join([*words, "--meta", f"{WHOLE_STEP}=true"])
+    argv = ["ringgossip", "publish", file.kind, path_of(file) or file.name, "--name", file.name]
+    command = shlex.join([*argv, "--meta", f"{WHOLE_STEP}=true"])
     where = "" if path_of(file) else f" in the mirrored folder of {file.origin}"
     return (
         f"if it is whole as it is, run `{command}`{where}; if a machine of its job is lost, see "
@@ -166,21 +180,23 @@ def _release(step: Step, path_of: Callable[[Record], str]) -> str:
 
 
 def thinner_saves(models: Iterable[Record]) -> dict[Record, str]:
-    """Return a warning for the files of the last step, if that lacks what the earlier ones have.
+    """Return a warning for each file of the last step, if that step lacks files that earlier ones have.
 
-    A mirror sends such a save, because the program may have meant it. Only their numbers distinguish the
-    steps, so this is a guess, and only warns.
+    `step-6/` has a model but no optimizer, say. It was sent anyway, because the program may have meant that.
+    Files are grouped into steps only by the numbers in their paths, so this is a guess, and only warns.
     """
+    # By the pattern of the step's folder ("" if the name itself has the numbers), and the step's numbers.
     by_step: dict[tuple[str, tuple[int, ...]], list[Record]] = {}
     for record in models:
-        # A folder that is one artifact is a step itself. The `seed2/` above it is a run.
+        # A file's step is the innermost numbered folder above it. But if `seed2/step-5/` was published as one
+        # artifact, it is the step itself, and `seed2/` is not.
         folder = "" if record.is_folder else "".join(numbered_folders(record.name)[-1:])
         if step := numbers(folder or record.name):
             by_step.setdefault((pattern_of(folder), step), []).append(record)
     series: dict[str, list[list[Record]]] = {}
     for pattern, step in sorted(by_step):
         files = by_step[pattern, step]
-        # Leave out notes, such as an evaluator's results: the next step is no thinner for lacking them.
+        # Leave out notes, such as an evaluator's results: the next step is complete without them.
         if saved := set(without_notes({file.name: file.life.modified_ns for file in files})):
             series.setdefault(pattern, []).append([file for file in files if file.name in saved])
     warnings: dict[Record, str] = {}

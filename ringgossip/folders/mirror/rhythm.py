@@ -20,20 +20,20 @@ from typing import Final
 from ringgossip.folders.mirror.usual import Shape, total
 
 _REMEMBERED: Final = 256  # scans that found a change
-_BETWEEN_SAVES: Final = 0.7  # of the longest pause
+_BETWEEN_SAVES: Final = 0.7  # A pause of at least this fraction of the longest one separates two saves.
 
 Files = dict[str, Shape]
 
 
 class Rhythm:
-    """The recent changes of what counts as one unsent save so far, but may be several."""
+    """The recent writes and pauses of one unsent save, which may turn out to be several saves."""
 
     def __init__(self) -> None:
         self._changes: deque[tuple[float, Files]] = deque(maxlen=_REMEMBERED)  # each with the pause before it
         self._active_at = -math.inf
 
     def closed(self, now: float) -> None:
-        """Note that a scan has found a file closed that was open in the last one."""
+        """Note that a writer has just closed a file, so that the next pause is measured from now."""
         self._active_at = now
 
     def note(self, written: Files, now: float) -> None:
@@ -43,9 +43,11 @@ class Rhythm:
             self._active_at = now
 
     def forget(self, names: set[str]) -> None:
-        """Start over if the last change was to one of these."""
-        if self._changes and not names.isdisjoint(self._changes[-1][1]):
-            self._changes.clear()
+        """Clear the history if its last change was to one of these names."""
+        if self._changes:
+            _pause, last_written = self._changes[-1]
+            if not names.isdisjoint(last_written):
+                self._changes.clear()
 
     def split(self, present: Container[str]) -> tuple[Shape, Files] | None:
         """Return the shape of a save that has repeated itself, and the files written since; else None.

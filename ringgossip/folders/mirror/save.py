@@ -1,9 +1,10 @@
-"""A *save* is what a program changes in a mirrored folder between two quiet moments.
+"""A *save*: the changes that a program makes in a mirrored folder between two pauses, or *quiet moments*.
 
-Its files are published in one batch, and name each other (`content/saves.py`).
+A trainer writes `step-5/model.pt` and `step-5/optimizer.pt`. Readers need both, so they are published in one
+`Batch`, and their records name each other (`content/saves.py`).
 
-A *shape* counts files by *pattern*: their path with its numbers and ids masked. The *usual* files are those
-that recent saves had in common.
+To see whether a save is complete, the mirror compares it with the *usual* files, which recent saves had in
+common. For that, a `Shape` counts files by *pattern*: their path with its numbers and ids masked.
 """
 
 import math
@@ -24,7 +25,8 @@ class Save:
 
     began_at: float = -math.inf
     changed_at: float = -math.inf
-    files: dict[str, Shape] = field(default_factory=dict)  # A folder that is one artifact has many patterns.
+    # Name -> its shape: one pattern for a file, and those of all its files for a folder sent as a unit.
+    files: dict[str, Shape] = field(default_factory=dict)
     sent: dict[str, Shape] = field(default_factory=dict)  # those that were sent
     sent_at: float = -math.inf
     lacking: Shape = field(default_factory=Shape)  # the usual files without which it was sent
@@ -32,7 +34,7 @@ class Save:
     rhythm: Rhythm = field(default_factory=Rhythm)
     paused: float = 0.0  # seconds between its changes, without those in which a file was being written
     is_endless: bool = False  # Files were sent without a quiet moment, because none came.
-    is_preexisting: bool = False  # It was saved before the start.
+    is_preexisting: bool = False  # It was saved before the peer started.
 
     @property
     def shape(self) -> Shape:
@@ -41,7 +43,8 @@ class Save:
     def forget_folders(self, folders: set[str]) -> None:
         """Remove these folders from the save, because the files inside them are now tracked singly.
 
-        A folder may have been one artifact until now. Its files must not count as a second save.
+        `step-5/` was tracked as a unit, and scans now report `step-5/model.pt`. If both names stayed, that
+        file would count twice, and look like a second save.
         """
         for folder in folders:
             self.files.pop(folder, None)

@@ -68,5 +68,5 @@ def saves_to_json(share: ShareFolder, saves: Saves, records: ShareRecords, now: 
             "age_seconds": round(now - save.changed_at, 1),
             "holders": records.holders_of_all(published),
         }
-    # A mirror with commits has the same keys, and only it fills `uncommitted`.
+    # `uncommitted` is filled only for a mirror with `--commits`, whose report has the same keys.
     return {"last": last, "waiting": waiting, "uncommitted": None}

@@ -1,9 +1,12 @@
 """Observe a mirrored folder, and group its changes into saves: rule 1 of `docs/mirrors.md`.
 
-A *save* is what a program changes between two *quiet* moments, in which nothing changes for the settle time:
-a model and its optimizer state, say. A *shape* counts files by *pattern*: their path with its numbers and ids
-masked. The *usual* files are those that recent saves had in common. A *restless* file, such as a heartbeat,
-is rewritten all the time, and does not count as a change.
+A trainer writes `model-5.pt` and `optimizer-5.pt`, and then trains on. Readers must get both files together,
+but the trainer does not say so. We infer it: a *save* is all changes between two *quiet* moments, in which
+nothing changes for `settle_seconds`. A *restless* file, such as a heartbeat, is rewritten all the time, so it
+does not count as a change.
+
+A save is expected to have the *usual* files, which recent saves had in common. To compare saves, a *shape*
+counts their files by *pattern*: the path with its numbers and ids masked, such as `model-#.pt`.
 
 Each scan passes through these modules, which work on the state in `unsent.py`:
 
@@ -80,6 +83,7 @@ class Saves:
         is sent with that save instead, which may be sooner or later.
         """
         self._observe(now)
+        # Publishing takes time. The last save that we handed out is published once none of it is unsent.
         if self._unsent.saves.keys().isdisjoint(self._schedule.last_sent.sent):
             self.last_published = self._schedule.last_sent
         self._holds.update(now)
@@ -88,7 +92,7 @@ class Saves:
 
     def _observe(self, now: float) -> None:
         """Classify the changes of the last scan, and assign each written file to a save."""
-        changes, marks = self._changes, self._settling.scanner
+        changes, scanner = self._changes, self._settling.scanner
         changed, preexisting, gone = changes.scanned(now)
         # We did not see the files from before the start being written, so they are grouped by their mtimes.
         self._earlier.reconstruct(preexisting)
@@ -96,7 +100,7 @@ class Saves:
         undecided = [name for name in dict.fromkeys([*changed, *self._unsent.saves]) if name not in gone]
         changes.recognise_logs(undecided, now)
         # `deliver:` has put a file here. Its author's records can show what is usual.
-        if any(name in marks.deliveries for name in undecided):
+        if any(name in scanner.deliveries for name in undecided):
             self._learner.expect_records()  # Another trainer is at work, and this one may take over.
         # Logs, databases and delivered files belong to no save.
         saved = list(filterfalse(changes.goes_alone, changed))
@@ -104,7 +108,7 @@ class Saves:
         written = [name for name in saved if not changes.habits[name].is_restless]
         self._unsent.saves |= dict.fromkeys(restless, self.current)
         self._forget(gone)
-        if any(name in changes.was_open and name not in marks.being_written for name in written):
+        if any(name in changes.was_open and name not in scanner.being_written for name in written):
             # A writer has just finished. The time that it took must not count as a pause.
             self.current.rhythm.closed(now)
         # A deletion is a change too: a trainer may delete step 5 before it writes step 6.
@@ -122,8 +126,9 @@ class Saves:
                 save.files.pop(name, None)
                 continue
             seen = self._settling.seen[name]
-            # `cut` has the files that looked truncated or unfinished. A rewritten shard does until the
-            # program writes the rest, such as `model.safetensors.index.json`. It then passes unchanged.
+            # `save.cut` has the files that looked truncated or unfinished. A file can recover without
+            # changing: a rewritten shard looks unfinished only until the program writes the other shards and
+            # `model.safetensors.index.json`. The save was not interrupted then.
             if name in save.cut and not self._unsent.is_cut(name) and seen.since <= save.changed_at:
                 save.cut.discard(name)
             habit = self._changes.habits[name]
@@ -162,7 +167,7 @@ class Saves:
             shape, files = repeated
             self._usual.learn(shape)
             present = {name: files[name] for name in files if name in self._changes.states}
-            self._unsent.begin(Save(now, now, files=present))
+            self._unsent.begin(Save(began_at=now, changed_at=now, files=present))
 
     def _continues(self, written: Mapping[str, Shape], now: float) -> bool:
         """Return whether these changes belong to the current save, and do not begin the next.
@@ -176,10 +181,10 @@ class Saves:
             return True
         if now >= save.changed_at + LONGEST_WAIT:
             return False
-        paused = [name for name in save.files if self._unsent.saves.get(name) is save]
-        if not written or any(name in written and name in self._changes.was_open for name in paused):
+        unsent = [name for name in save.files if self._unsent.saves.get(name) is save]
+        if not written or any(name in written and name in self._changes.was_open for name in unsent):
             return True
         # `beside` returns what saves with these patterns usually have.
         lacking = self._usual.beside(save.shape) - save.shape
-        is_waiting = bool(paused) and not any(map(self._unsent.is_cut, paused))
+        is_waiting = bool(unsent) and not any(map(self._unsent.is_cut, unsent))
         return is_waiting and total(written.values()).keys() <= lacking.keys()

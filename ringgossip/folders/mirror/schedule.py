@@ -1,23 +1,24 @@
-"""Decide when a mirror sends a save: rule 2 of `docs/mirrors.md`.
+"""Decide when a mirrored folder sends a checkpoint: rule 2 of `docs/mirrors.md`.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. A
-*shape* counts files by *pattern*: their path with its numbers and ids masked. The *usual* files are those
-that recent saves had in common. The folder is *quiet* when nothing has changed for the *settle time*. A file
-is *due* if it has changed and nothing holds it back. A save is sent:
+A trainer writes `model-5.pt` and then `optimizer-5.pt`. They are one *save*, and readers must get them
+together, but the trainer does not say when it has finished. There are two signs of that:
 
-| when | if |
+- The folder is *quiet*: nothing has changed for the *settle time*, by default 5 seconds.
+- The save has the *usual* files, which recent saves had in common. To compare saves, a *shape* counts their
+  files by *pattern*: the path with its numbers and ids masked, such as `model-#.pt`.
+
+| if the save | it is sent |
 |---|---|
-| at once | it has all that is usual (`usual.py`), and every file is closed |
-| after the settle time | it has a new pattern, or we cannot see whether its files are closed |
-| after the settle time for each save that had more, at most a minute | it lacks a usual file |
-| after a minute, and then each settle time | the folder is never quiet; only its finished files are sent |
+| has all usual files, and each is closed | at once |
+| has a new pattern, or we cannot see whether its files are closed | after the settle time |
+| lacks a usual file | after one settle time for each earlier save that had more; at most a minute |
+| is *overdue*: the folder is never quiet | after a minute, then each settle time; only its finished files |
 
-A program may go on after its save was sent, with a copy of its best model, say. Such files continue the save.
-If they are complete on their own, the program saves faster than the settle time, and they are the next save.
+`unsent.saves` maps each changed file that is not sent yet to its save. Such a file is *due* unless something
+holds it back. `usual.beside(shape)` returns the usual shape of saves with these patterns.
 
-`unsent.saves` maps each changed file that is not sent yet to its save. A *restless* file, such as a
-heartbeat, is rewritten all the time. A *drain* hands over a node's data before shutdown; `flushed_at` is when
-it last asked for this folder's files.
+Before a node shuts down, a *drain* hands over its data, and shortens these waits. `settling.flushed_at` is
+when a drain last asked for this folder's files.
 """
 
 import math
@@ -55,15 +56,16 @@ class Schedule:
         self._usual = usual
         self._restless_sent_at = -math.inf
         self.last_sent = Save()
-        self.oversized = 0  # the files of the last save, if they had to travel singly
+        self.oversized = 0  # the number of files in the last save, if too many for one batch; else 0
         self.waiting: dict[str, str] = {}  # name -> reason, for `status`
 
     def take(self, ready: list[str], now: float) -> list[Batch]:
         """Return the batches to publish now, and note them as sent.
 
-        In order, these are the saves from before startup, the current save, the files that are rewritten all
-        the time, and one batch for each file outside any save. `ready` are the files that `Settling`
-        considers finished on their own. Afterwards, `waiting` says why the current save is not among them.
+        In order, these are the saves from before startup, the current save, the *restless* files (which are
+        rewritten all the time, like a heartbeat), and one batch for each file outside any save. `ready` are
+        the files that `Settling` considers finished on their own. If the current save has to wait, `waiting`
+        says why afterwards.
         """
         settling = self._settling
         self.waiting = {}
@@ -74,9 +76,9 @@ class Schedule:
         ]
         alone = [name for name in ready if name not in self._unsent.saves]
         before_start = list(self._from_before_start(ready, now))
-        leaving = list(self._take_current(now))
-        batches = [*before_start, *leaving, *self._take_restless(restless, now)]
-        if leaving:
+        current = list(self._take_current(now))
+        batches = [*before_start, *current, *self._take_restless(restless, now)]
+        if current:
             alone += self._take_logs(alone, now)
         for batch in batches:
             for name in batch.names:
@@ -84,7 +86,7 @@ class Schedule:
                 settling.seen[name].take_as_finished()
                 # A file that every save overwrites must not add up rewrites until it counts as restless.
                 self._changes.habits[name].rewrites = 0
-        for batch in (*before_start, *leaving):
+        for batch in (*before_start, *current):
             count = len(batch.names) + len(batch.earlier)
             self.oversized = count if count > MAX_SAVE_FILES else 0
         # A save with too many files becomes one batch for each file.
@@ -97,7 +99,8 @@ class Schedule:
     def _from_before_start(self, ready: list[str], now: float) -> Iterable[Batch]:
         """Yield the saves from before the start, and the files whose publication is tried again.
 
-        Such a save waits until all its due files are `ready`. A file that was refused is retried alone.
+        Such a save waits until all its due files are `ready`. A file that was written since the start and
+        refused is retried alone: it gets an empty `Save` of its own.
         """
         saves: dict[Save, list[str]] = {}
         for name in ready:
@@ -118,7 +121,7 @@ class Schedule:
                 if self._unsent.saves.get(name) is save and self._unsent.is_due(name)
             )
             if all(name in finished or self._unsent.was_refused(name) for name in coming):
-                # What the peer's last run published of this save. The new records name it for readers.
+                # The files of this save that were published before the restart. The new records name them.
                 earlier = list(filter(self._unsent.has_left, save.sent))
                 yield Batch(names, earlier if len(names) + len(earlier) <= MAX_SAVE_FILES else ())
 
@@ -151,19 +154,21 @@ class Schedule:
         if not due or not self._may_try(due, now):
             return
         save = self._unsent.current
-        # The new records name the files of this save that have left, and readers wait for those too. But not
-        # if the save is overdue, which is what `why` means from here on.
-        # In a folder that is never quiet, a new reader would otherwise wait for all that was ever written.
-        earlier = [] if why else [name for name in save.sent.keys() - due if self._unsent.has_left(name)]
+        is_overdue = bool(why)  # There is a reason to wait, but we send anyway.
+        # The new records name the files of this save that were sent earlier, and readers wait for those too.
+        # An overdue save names none: it may never end, and a new reader would wait for all it ever wrote.
+        earlier = (
+            [] if is_overdue else [name for name in save.sent.keys() - due if self._unsent.has_left(name)]
+        )
         save.sent |= {name: save.files[name] for name in due if name in save.files}
         save.sent_at = now
-        save.is_endless |= bool(why)
+        save.is_endless |= is_overdue
         save.lacking = self._usual.beside(save.shape) - save.shape
         self.last_sent = save
         for name in filterfalse(settling.scanner.being_written.__contains__, due):
             # The program closes such files, so one of this pattern that is open later is unfinished.
             self._changes.left_closed(name)
-        if why and len(save.sent) > _MAX_SENT:
+        if is_overdue and len(save.sent) > _MAX_SENT:
             save.files = {name: shape for name, shape in save.files.items() if name not in save.sent}
             save.sent = {}
         yield Batch(settling.in_order(due, self._changes.states), sorted(earlier))
@@ -206,7 +211,11 @@ class Schedule:
         return not self._usual.doubt(total((self._saved_again(due) or save.files).values()))
 
     def _saved_again(self, due: list[str]) -> dict[str, Shape]:
-        """Return the files written since the current save was sent, if they repeat one of its patterns."""
+        """Return the files written since the current save was sent, if they repeat a pattern; else {}.
+
+        Just after `model-5.pt` was sent, the program writes another file. `best.pt` would continue that save.
+        `model-6.pt` repeats a pattern, so the new files are the next save if they are complete on their own.
+        """
         save = self._unsent.current
         changed = (name for name in due if self._settling.seen[name].since > save.sent_at)
         fresh = {name: save.files[name] for name in changed if name in save.files}
@@ -219,7 +228,7 @@ class Schedule:
         """
         save = self._unsent.current
         self._usual.learn(total(save.sent.values()))
-        self._unsent.begin(Save(save.sent_at, save.changed_at, files=files))
+        self._unsent.begin(Save(began_at=save.sent_at, changed_at=save.changed_at, files=files))
 
     def _is_overdue(self, due: list[str], now: float) -> bool:
         """Return whether to stop waiting for a folder that is still changing.
@@ -228,15 +237,19 @@ class Schedule:
         """
         oldest = min(self._settling.seen[name].changed_at for name in due)
         is_draining = self._settling.flushed_at >= oldest and now >= self._settling.flushed_at + self._settle
-        is_never_quiet = now - self._unsent.current.changed_at < self._settle
-        # On a busy machine, each scan may come so late that it seems to begin a new save.
-        # But the time for which a truncated file has held another one says nothing about the next save.
+        is_still_changing = now - self._unsent.current.changed_at < self._settle
+        # On a busy machine, each scan may come so late that it seems to begin a new save, and the minute
+        # would never pass. So count from the oldest unsent change too. But leave out the time for which files
+        # were held back with a truncated one (until `released_at`), or the next save would begin overdue.
         began_at = min(self._unsent.current.began_at, max(oldest, self._unsent.released_at))
         is_late = now >= max(began_at + LONGEST_WAIT, self.last_sent.sent_at + self._settle)
-        return is_never_quiet and (is_draining or is_late)
+        return is_still_changing and (is_draining or is_late)
 
     def _finished_among(self, due: list[str], now: float) -> list[str]:
-        """Return the files that are closed or have settled, except beside a usual partner that is neither."""
+        """Return the files of an overdue save that can be sent: those that are closed or have settled.
+
+        A finished `model.pt` still waits if the `optimizer.pt` that usually comes with it is unfinished.
+        """
         seen = self._settling.seen
 
         def is_finished(name: str) -> bool:
@@ -245,10 +258,10 @@ class Schedule:
 
         finished = list(filter(is_finished, due))
         awaited = self._usual.beside(self._changes.shape(set(due).difference(finished)))
-        awaited |= self._beside_unbegun(due, now)
+        awaited |= self._shape_awaiting_a_file(due, now)
         return [name for name in finished if awaited.keys().isdisjoint(self._changes.shape([name]))]
 
-    def _beside_unbegun(self, due: list[str], now: float) -> Shape:
+    def _shape_awaiting_a_file(self, due: list[str], now: float) -> Shape:
         """Return the usual shape of a save whose next file has yet to appear; else an empty shape.
 
         A large save takes over a minute, and a scan may fall between two of its files. The finished ones must
@@ -256,7 +269,8 @@ class Schedule:
         than usual, or adds none for a minute.
         """
         unsent = self._changes.shape(due)
-        usual = self._usual.beside(self._usual.beside(unsent) - unsent)
+        lacking = self._usual.beside(unsent) - unsent
+        usual = self._usual.beside(lacking)
         written = [name for name in due if not usual.keys().isdisjoint(self._changes.shape([name]))]
         begun_at = max((self._settling.seen[name].changed_at for name in written), default=-math.inf)
         return usual if now < begun_at + LONGEST_WAIT and self._changes.shape(written) <= usual else Shape()
@@ -266,7 +280,8 @@ class Schedule:
 
         They are sent at a moment when none is being written: once per settle time, and for a drain.
         """
-        # A folder that is one artifact would be copied whole each time, for the sake of a log in it.
+        # A name with a final slash is a folder that is sent as a unit. It must settle first, or a log that
+        # grows inside it would have the whole folder copied each time.
         names = [name for name in names if not name.endswith("/") or self._changes.has_settled(name, now)]
         quiet = now - max((self._settling.seen[name].since for name in names), default=now)
         is_closed = quiet >= QUIET_SECONDS and all(map(self._changes.is_closed, names))

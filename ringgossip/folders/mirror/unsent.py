@@ -16,7 +16,7 @@ from ringgossip.folders.sharing.settling import Settling
 
 
 class Unsent:
-    """The state on which the rules for saves work."""
+    """The current save of one mirrored folder, its unsent files, and which of those are held."""
 
     def __init__(self, settling: Settling) -> None:
         self._settling = settling
@@ -26,7 +26,7 @@ class Unsent:
         self.released_at = -math.inf  # when a file last ceased to be held
 
     def begin(self, save: Save) -> None:
-        """Make a save the current one, and that of its files."""
+        """Make `save` the current one, and assign its files to it."""
         self.current = save
         self.saves |= dict.fromkeys(save.files, save)
 
@@ -43,21 +43,21 @@ class Unsent:
         return seen.done != seen.signature and not is_kept
 
     def has_left(self, name: str) -> bool:
-        """Return whether a file is published as it is."""
+        """Return whether a file was sent: it is published, and has not changed since."""
         seen = self._settling.seen.get(name)
         return seen is not None and seen.done == seen.signature and name not in self._settling.refused
 
     def was_refused(self, name: str) -> bool:
         """Return whether the publication of a file was refused, and it has not changed since.
 
-        It may wait for a conflicting name to end, for a right or for a token. It is retried on its own, so
-        that it does not delay other files.
+        For example, its name conflicts with a published one, or this node lacks the right or a token to
+        publish it. The file is retried on its own, so that it does not delay others.
         """
         seen = self._settling.seen[name]
         return name in self._settling.refused and seen.refused == seen.signature
 
     def is_cut(self, name: str) -> bool:
-        """Return whether a file has failed its check as it is, or a folder is unfinished."""
+        """Return whether a file is truncated: it fails its format check, or is an unfinished checkpoint."""
         seen = self._settling.seen.get(name)
         is_refused = seen is not None and seen.is_cut and seen.done == seen.signature
         return is_refused or name in self._settling.unfinished

@@ -35,9 +35,13 @@ def total(shapes: Iterable[Shape]) -> Shape:
 
 
 def last_part(files: Mapping[str, Shape], usual: Shape) -> set[str]:
-    """Divide the usual ones among these files into saves, in their order. Return the last, if it is partial.
+    """Divide `files`, in their order, into saves of the `usual` shape; return the last if it is incomplete.
 
-    A save also ends when a pattern exceeds its usual count: the next one may have overwritten what it lacks.
+    Of `model-2`, `optimizer-2` and `model-3`, that is `model-3`. If the last save is complete, the result is
+    empty. Files without a usual pattern are ignored.
+
+    A file begins a new save if the current one has enough of its pattern. The current one need not be
+    complete: a later save may have overwritten its `optimizer.pt`, which then comes later in the order.
     """
     part: set[str] = set()
     lacking = usual.copy()
@@ -69,7 +73,7 @@ class Usual:
         return len(self._shapes.get(pattern, ()))
 
     def beside(self, patterns: Iterable[str]) -> Shape:
-        """Return the files that saves with these patterns usually have."""
+        """Return the usual shape of the saves that have any of these patterns; empty if none is known."""
         usual = Shape()
         for shapes in self._histories(patterns):
             usual |= _in_common(shapes)
@@ -97,7 +101,7 @@ class Usual:
 def _in_common(shapes: deque[Shape]) -> Shape:
     """Return the lowest count of each pattern in these shapes; among three or more, the second lowest."""
     exceptions = 1 if len(shapes) > 2 else 0
-    # A pattern that all but one of them have is in one of any two.
+    # A usual pattern is missing from at most one shape, so the first or the last shape must have it.
     patterns = shapes[-1].keys() | shapes[0].keys()
     # The unary plus drops the patterns whose count is 0.
     return +Shape({pattern: sorted(shape[pattern] for shape in shapes)[exceptions] for pattern in patterns})
