@@ -1,7 +1,8 @@
-"""Which deleted names a mirror may end, and on what terms, with or without commits.
+"""Decide whether, and how, a file that a program has deleted goes from the other nodes too.
 
-To *end* a name is to sign a record that makes it expire on all nodes; until then it is *listed*. The *terms*
-are that record's `Life`. A *series* groups the checkpoints that replace each other.
+A trainer saves `step-200.pt` and deletes `step-100.pt` in a *mirror*: a shared folder whose deletions are
+replicated. The cluster still lists `step-100.pt` until this node *ends* that name, by signing a record that
+makes it expire on all nodes. These rules apply whether a scan or the program's `commit` showed the deletion.
 """
 
 from collections.abc import Sequence
@@ -15,18 +16,22 @@ from ringgossip.protocol.peer.queries import Queries
 
 
 class Replaced(Enum):
-    """What has taken the place of a deleted name. It decides for how long holders keep the file."""
+    """What has taken the place of a deleted file. It decides for how long other nodes keep their copies."""
 
     BY_PATTERN = auto()  # a name that differs only in numbers or ids, as `step-6.pt` does from `step-5.pt`
     BY_OTHER_NAMES = auto()  # new files with unrelated names
-    BY_NOTHING = auto()  # It may be a mistake, so no other deletion displaces it.
+    BY_NOTHING = auto()  # The deletion may be a mistake, so the copies must outlast later deletions.
 
 
 def end_of(record: Record, how: Replaced, successors: Sequence[Record]) -> Life:
-    """Return the terms that end a deleted name, and name the `successors` that replace it.
+    """Return the `Life` (retention fields) for the record that ends a deleted file's name.
 
-    Holders keep the last deleted save of each series (`replicas/undo.py`), so `how` chooses the series. A
-    file that nothing replaces gets one of its own, in which no later deletion can displace it.
+    `record` is the file's last version. `successors` replace it; `BY_OTHER_NAMES` needs at least one.
+
+    `how` chooses the file's *series*: the group of checkpoints that replace each other. To allow an undo,
+    nodes keep the last deleted checkpoint of each series (`replicas/undo.py`), so deleting `step-200.pt`
+    releases their copies of `step-100.pt`. A file that nothing replaces is alone in its series, so that no
+    later deletion releases it.
     """
     match how:
         case Replaced.BY_NOTHING:
@@ -36,23 +41,31 @@ def end_of(record: Record, how: Replaced, successors: Sequence[Record]) -> Life:
             # All names that differ only in numbers or ids have the same `mirror_series`.
             series = record.series or mirror_series(record.kind, record.name)
         case Replaced.BY_OTHER_NAMES:
-            # `otter.pt` gives way to `heron.pt`. Such names share the series of a placeholder name: in their
-            # folder if the successor is there too, and else at the top of the mirror.
-            top = record.name.removesuffix("/")
-            sibling = dirname(top) if dirname(top) == dirname(successors[0].name) else ""
-            series = mirror_series(record.kind, join(sibling, "\0"))  # Otherwise each name would be the last.
-    partners = pack_successors(record.name, map(SavedFile.of, successors))
-    return Life(expired=True, series=series, parts=record.life.parts, partners=partners)
+            # `heron.pt` replaces `otter.pt`. With a series for each name, nodes would keep every such file.
+            # So they share the series of a placeholder name: in their folder if the successor is there too,
+            # and else at the top of the mirror.
+            path = record.name.removesuffix("/")
+            folder = dirname(path) if dirname(path) == dirname(successors[0].name) else ""
+            series = mirror_series(record.kind, join(folder, "\0"))
+    packed_successors = pack_successors(record.name, map(SavedFile.of, successors))
+    return Life(expired=True, series=series, parts=record.life.parts, partners=packed_successors)
 
 
 def is_protected(query: Queries, record: Record) -> bool:
-    """Return whether a name stays when its file is deleted, because it is pinned or offloaded."""
+    """Return whether a name stays listed when its file is deleted.
+
+    It stays if its author or this node has pinned it. It also stays if this version, or an earlier one
+    (`is_exempt`), was *offloaded*: deleted on purpose from its author's disk, for other nodes to keep.
+    """
     life = record.life
     return life.pinned or life.offloaded or life.is_exempt or query.is_pinned(record.key)
 
 
 def is_abandoned(query: Queries, record: Record, now: float) -> bool:
-    """Return whether we may publish a name, and no living author lists it."""
+    """Return whether all authors that list this name are gone, and we have the right to publish it.
+
+    For example, the trainer that saved `step-100.pt` has died, and so cannot end that name itself.
+    """
     authors = (rival.origin for rival in query.named(record.kind, record.name) if not query.unlisted(rival))
     is_in_use = any(query.is_living(author, now) for author in authors)
     return not is_in_use and query.may_publish(record.kind, record.name)

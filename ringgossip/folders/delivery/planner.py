@@ -1,20 +1,25 @@
 """Decide what each path of a delivery folder should hold, and which paths to check next.
 
-`deliver:` puts the cluster's files into a folder where programs read them. The terms:
+`deliver:` puts the cluster's files into a folder where programs read them. Each path there is a *slot*, and
+its *entry* notes what was put there: a copy of a *replica* (this node's stored file), or a symlink to it.
 
-- A *slot* is one path of that folder, and its *entry* notes what was put there.
-- A *record* is the signed description of one version, and its *root* is the hash of the content.
-- *Rivals* are the records of several authors for one slot. One of them *counts*: readers should get it.
-- A *pointer* is a file such as `latest.txt`. It is delivered only after its *target*, the file that it names.
-- *Sidecars* are small files that go with a model, such as its checksum. They travel as one *bundle*.
-- A *save* is a set of files that were written together. It is *torn* if no download can complete it.
-- A *replica* is this node's stored copy of a version. A delivery is a copy of it, or a *link* to it.
-- An entry *is away* if the folder is also mirrored, and its program has deleted the delivered file.
-- An *inbox* is a rule with `once`: a program takes the files away, and they are not delivered again.
+Say that version 8 of `model.pt` arrives. Its *record* is its signed description, and its *root* is the hash
+of its content. The arrival marks the slot as dirty. A driver takes the slot with `begin`, calls `decide`,
+carries that out, and calls `checked`. `node/delivery/` does so with real files, and the simulator without
+any. Only the driver changes the entries; nothing else here outlives a restart.
 
-Events mark slots as dirty. A driver takes one, calls `decide`, carries that out, and calls `checked`.
-`node/delivery/` does so with real files, and the simulated users without any. Only the driver changes the
-entries; nothing else here outlives a restart.
+If several nodes have published `model.pt`, their records are *rivals*. Normally the slot gets the latest
+version that can still be fetched (`counting_of`). But some files must fit others:
+
+- `model.pt` waits for `optimizer.pt` if they were written together, as one *save* (`saves.py`). A save is
+  *torn* if no download can complete it.
+- It waits briefly for its *sidecars*: small files such as `model.pt.sha256`, which are sent as one *bundle*.
+- A *pointer*, such as a `latest.txt` that is shared with `after:`, waits for its *target*: the content of
+  `model.pt` that its record names. The target then stays until the pointer names another.
+
+In two cases a file that a program removes is not delivered again. An *inbox* is a rule with `once`, whose
+program takes the files away. A *mirror* is a folder whose files and deletions this node also publishes; there
+the entry of a deleted file has `is_away` set.
 """
 
 import json
@@ -43,10 +48,10 @@ from ringgossip.protocol.catalog.pointing import first_usable
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 
-# How long a new version waits for sidecars: if their record has arrived, and if the last version had some.
-_BUNDLE_SECONDS, _SIDECAR_SECONDS = 30.0, 3.0
-_FETCH_SECONDS: Final = 10.0
-_BACKLOG: Final = 128  # dirty slots
+_BUNDLE_SECONDS = 30.0  # how long a new version waits for sidecars that are being downloaded or searched for
+_SIDECAR_SECONDS = 3.0  # how long it waits if we only know that another version has sidecars
+_FETCH_SECONDS: Final = 10.0  # the timeout of a request for an earlier version
+_BACKLOG: Final = 128  # With more dirty slots than this, `pick_slots` favours new files.
 
 
 class PutVersion(NamedTuple):
@@ -54,13 +59,16 @@ class PutVersion(NamedTuple):
 
     record: Record
     bundle: Record | None  # its sidecars
-    link: bool
+    link: bool  # a symlink to the replica, instead of a copy
     not_before: float  # Until then, its sidecars may still arrive.
-    swap: Swap
+    swap: Swap  # the files of its save to deliver in the same batch
 
 
 def identity(rule: DeliverRule) -> str:
-    """Return what decides which names a rule needs. If that changes, the rule counts as a new one."""
+    """Return a key for a rule, made of the settings that decide which files it needs.
+
+    If the user changes one of these, the rule is treated as a new one: see `Planner.began`.
+    """
     return json.dumps([rule.kind, rule.match, rule.links])
 
 
@@ -74,7 +82,10 @@ def may_link(rule: DeliverRule, mirrored: bool = False) -> bool:
 
 
 def _is_of_later_version(bundle: Record, record: Record) -> bool:
-    """Return whether sidecars have outrun their model, whose upload may never complete."""
+    """Return whether a bundle belongs to a later version than `record`.
+
+    The small checksum of version 8 arrives before the model itself, whose upload may never complete.
+    """
     return not belongs_to(bundle, record) and bundle.life.published_at > record.life.published_at
 
 
@@ -88,7 +99,11 @@ class Planner:
         wake: Callable[[], None] = lambda: None,
         listing_of: ListingOf = lambda _: None,
     ) -> None:
-        """`all_` returns the planners of this peer: a pointer and its target may be in different folders."""
+        """Start without rules or entries, which the driver sets.
+
+        `all_` returns the planners of this peer: a pointer and its target may be in different folders.
+        `wake` notifies the driver of a dirty slot. `listing_of` returns the files in a folder's replica.
+        """
         self.query = query
         self._all = all_
         self._wake = wake
@@ -97,35 +112,38 @@ class Planner:
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
         self.entries = Entries()
         self.dirty: OrderedDict[Slot, None] = OrderedDict()
-        self._latest: list[tuple[int, Slot]] = []  # a heap of dirty slots, by the time of their files
+        self._newest_first: list[tuple[int, Slot]] = []  # a heap of (-time of saving, dirty slot)
         self.notes: dict[str, str] = {}  # path -> a warning about what it holds
-        self._is_turn_of_latest = False
-        self.users: dict[str, Record] = {}  # paths for which the user's own file is the version that counts
-        # With `dedupe`: the roots of the other authors' versions that a slot's file continues.
+        self._is_turn_of_newest = False
+        # Path -> a version that needed no delivery, because the user's own file has that content.
+        self.users: dict[str, Record] = {}
+        # With `dedupe`: slot -> the roots of other authors' versions whose data its file includes.
         self.prefixes: dict[Slot, list[str]] = {}
-        self.held: set[Slot] = set()  # those that keep an earlier version, for a pointer or a torn save
+        self.held: set[Slot] = set()  # slots that keep an earlier version, for a pointer or a torn save
         self.may_have_older: dict[Slot, None] = {}  # slots for which `take_searches` asks other nodes
-        self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
-        self._kept_for: dict[Slot, dict[Slot, None]] = {}  # the copies that each `latest` of a mirror needs
+        self._awaiting: dict[Slot, list[Target]] = {}  # pointer -> its targets that are not delivered
+        self._kept_for: dict[Slot, dict[Slot, None]] = {}  # a `latest` file -> the slots that it names
         self._saves = SaveDeliveries(self)
-        self._behind_bundle: dict[Slot, Record] = {}  # versions whose listed sidecars are of a later one
-        self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
-        # Renamed files that await their new name: by root, and games by author.
+        # Slot -> its chosen version, if the catalog has only the sidecars of a later version.
+        self._behind_bundle: dict[Slot, Record] = {}
+        self._awaits_sidecars_since: dict[Slot, float] = {}  # for slots whose new version lacks them
+        # The old slots of renamed files, until the new name is delivered. The key is the file's root or, for
+        # a file that may have grown since, its author: see `_follow_rename`.
         self._old_names: dict[str, dict[Slot, None]] = {}
-        # The slots with several authors: their records, and the version that counted at the last check.
+        # Slot with several authors -> (its rivals, the latest fetchable version), as of its last check.
         self._contested: dict[Slot, tuple[list[Record], Record | None]] = {}
-        self._living: dict[str, bool] = {}  # of those authors, at the last check
+        self._living: dict[str, bool] = {}  # whether each of those authors was alive at the last check
 
     # --- queries ----------------------------------------------------------------------------------
 
     def rule_for(self, name: Slot | ArtifactKey) -> DeliverRule | None:
-        """Return the first rule that matches a name, or else a file inside it."""
+        """Return the first rule that matches a name or, for a folder like `best-0.9/`, a file inside it."""
         by_name = (rule for rule in self.rules if rule.matches(name.kind, name.name))
         by_content = (rule for rule in self.rules if self._scored.matches(rule, name))
         return next(by_name, None) or next(by_content, None)
 
     def needs_listing(self, record: Record) -> bool:
-        """Return whether only a download can show if a rule applies to a folder."""
+        """Return whether a folder like `best-0.9/` must be downloaded to see if a rule matches its files."""
         if not record.is_folder or self.query.holds(record) or self.rule_for(record.key):
             return False
         return any(rule.may_match_inside(record.kind, record.name) for rule in self.rules)
@@ -142,15 +160,15 @@ class Planner:
         return None if rule is None else Slot.of(key, rule.by_node)
 
     def entry(self, slot: Slot) -> Entry | None:
-        """Return the entry of a slot's path, unless that belongs to something else."""
+        """Return the entry of a slot's path; None if it has none, or holds a sidecar or another artifact."""
         entry = self.entries.get(slot.path)
         return entry if entry is not None and entry.is_of(slot.kind, slot.name) else None
 
     def has(self, slot: Slot, root: str) -> bool:
-        """Return whether a content whose root begins like this, in hex, was put into a slot.
+        """Return whether a slot has received a content. `root` is its hash in hex, or the start of that.
 
-        It also counts if the user's own file has that content, if a program has taken it from the inbox, or
-        if the delivered file continues it.
+        That is also true if the user's own file has that content, if a program has taken it from the inbox,
+        or if the delivered file includes it, as a log includes a shorter copy of itself (`prefixes`).
         """
         entry = self.entry(slot)
         own = self.users.get(slot.path)
@@ -159,6 +177,7 @@ class Planner:
             roots += [
                 *entry.taken,
                 *entry.prefixes,
+                # While a file is being replaced, its entry has no signature, and either content may be there.
                 *(content.root for content in entry.contents if entry.signature),
             ]
         if roots:
@@ -179,22 +198,29 @@ class Planner:
         return math.inf if rule is None else self.began.get(identity(rule), math.inf)
 
     def satisfies(self, slot: Slot, record: Record, exactly: bool) -> bool:
-        """Return whether a slot got this version or, unless `exactly`, a later one."""
+        """Return whether a slot got this version or, unless `exactly`, a later one.
+
+        A checksum file that came as a sidecar is up to date whenever its model is.
+        """
         if (model := self._model_of_checksum(slot)) is not None:
             counting = self.query.counting_of(self.query.rivals(model))
             return counting is None or self.satisfies(model, counting, exactly=False)
-        if (shown := self.users.get(slot.path) or self.entry(slot)) is None:
+        if (present := self.users.get(slot.path) or self.entry(slot)) is None:
             return False
-        if target_of(record) and is_older(shown, record) and slot in self._awaiting:
-            return False  # An earlier version of a marker has the same content.
-        is_comparable = shown.key == record.key or not KINDS[slot.kind].live
-        if not exactly and is_comparable and is_older(record, shown):
+        if target_of(record) and is_older(present, record) and slot in self._awaiting:
+            # The pointer still waits. `has` would miss that for an empty marker file, whose versions all have
+            # the same content.
+            return False
+        # Files of a `live` kind grow, as databases and logs do. One author's does not replace another's.
+        is_comparable = present.key == record.key or not KINDS[slot.kind].live
+        if not exactly and is_comparable and is_older(record, present):
             return True
         return self.has(slot, record.root.hex())
 
     def _model_of_checksum(self, slot: Slot) -> Slot | None:
-        """Return the slot of the file with which this checksum file was delivered as a sidecar, if it was."""
+        """Return the slot of `model.pt`, if this slot holds its sidecar `model.pt.sha256`; otherwise None."""
         entry = self.entries.get(slot.path) if slot.name.endswith(CHECKSUMS) else None
+        # Only the entry of a sidecar has a `subject`, and its `key` is that of the model.
         return self.slot_of(entry.key) if entry and entry.subject and entry.key.kind == slot.kind else None
 
     def stays_away(self, slot: Slot, record: Record) -> bool:
@@ -204,7 +230,7 @@ class Planner:
         return bool(entry and rule and (rule.once or entry.is_away) and entry.was_taken(record))
 
     def is_withheld(self, slot: Slot, now: float) -> bool:
-        """Return whether a slot stays empty, because its file belongs to a step that lacks a machine."""
+        """Return whether a slot will stay empty, because other files of its checkpoint cannot be fetched."""
         return self._saves.is_withheld(slot, now)
 
     def is_there(self, target: Target) -> bool:
@@ -221,11 +247,15 @@ class Planner:
             self._saves.marked(slot)
 
     def mark_artifact(self, key: ArtifactKey) -> None:
-        """Like `mark`. If a folder has turned out to match no rule, check what has waited for it."""
+        """Like `mark`, for the slot of an artifact.
+
+        A download may show that `best-0.9/` has no file that a rule matches, and so has no slot. The rest of
+        its save, and pointers, may have waited for it, so they are scheduled instead.
+        """
         self.mark(slot := self.slot_of(key))
         record = self.query.visible(key) if len(self.dirty) > _BACKLOG else None
         if slot is not None and record is not None and not self.query.is_unlisted(key):
-            heappush(self._latest, (-record.life.saved_at, slot))
+            heappush(self._newest_first, (-record.life.saved_at, slot))
         if slot is not None:
             return
         for rule in self.rules:
@@ -236,14 +266,16 @@ class Planner:
                         planner.schedule(pointer)
 
     def schedule(self, slot: Slot) -> None:
-        """Schedule a check of a slot for the sake of another."""
+        """Schedule a check of a slot. Unlike `mark`, this does not imply that its artifact has changed."""
         self.dirty[slot] = None
         self._wake()
 
     def all_keys(self) -> list[ArtifactKey]:
-        """Return what may need a check. An ended record may be archived before its delivery is removed.
+        """Return the artifacts to mark for a check of the whole folder.
 
-        Ended names come last: a program that looks meanwhile would find neither them nor their successors.
+        Withdrawn names follow the listed ones. If `step-100.pt` were removed before `step-200.pt` is
+        delivered, a program could find neither. The delivered files are added, except sidecars, because
+        `records` omits an expired record once it is archived, and its file may still have to be removed.
         """
         entries = (entry for entry in list(self.entries.values()) if entry.contents or entry.signature)
         records = sorted(self.query.records(), key=lambda record: record.withdrawn)
@@ -252,8 +284,8 @@ class Planner:
     def check_authors(self, now: float) -> None:
         """Schedule the checks that time or membership has made necessary.
 
-        These are the slots with rivals of which an author has come or gone, or another version counts now,
-        and those that wait for the rest of a save.
+        A slot with rivals is checked if one of their authors has come or gone, or if the latest fetchable
+        version has changed. The slots that wait for the rest of a save are reconsidered too.
         """
         authors = {rival.origin for rivals, _ in self._contested.values() for rival in rivals}
         living = {author: self.query.is_living(author, now) for author in authors}
@@ -271,23 +303,27 @@ class Planner:
         """Choose up to `count` dirty slots to check next, normally in the order in which they were marked.
 
         Behind a backlog, as after a start with 200,000 files, every other call returns those whose files
-        were written last. A new game would otherwise wait for minutes.
+        were written last. A newly published file would otherwise wait for minutes.
         """
         if len(self.dirty) <= count:
-            self._latest.clear()
-        while self._latest and self._latest[0][1] not in self.dirty:
-            heappop(self._latest)
-        self._is_turn_of_latest = bool(self._latest) and not self._is_turn_of_latest
-        if not self._is_turn_of_latest:
+            self._newest_first.clear()
+        while self._newest_first and self._newest_first[0][1] not in self.dirty:
+            heappop(self._newest_first)
+        self._is_turn_of_newest = bool(self._newest_first) and not self._is_turn_of_newest
+        if not self._is_turn_of_newest:
             return list(islice(self.dirty, count))
-        latest = [heappop(self._latest)[1] for _ in range(min(count, len(self._latest)))]
+        latest = [heappop(self._newest_first)[1] for _ in range(min(count, len(self._newest_first)))]
         slots = [slot for slot in dict.fromkeys(latest) if slot in self.dirty]
         for slot in reversed(slots):  # The driver may leave some for its next batch.
             self.dirty.move_to_end(slot, last=False)
         return slots
 
     def begin(self, slot: Slot) -> DeliverRule | None:
-        """Take a dirty slot; return its rule, or None if a reload has left it without one."""
+        """Take a dirty slot, and forget the results of its last check. Return its rule.
+
+        Return None if a reload of the settings has removed the rule, or has changed its `by_node`: a slot has
+        an `origin` only if each author gets a subfolder.
+        """
         del self.dirty[slot]
         self.held.discard(slot)
         self._contested.pop(slot, None)
@@ -306,7 +342,7 @@ class Planner:
 
         The catalog chooses a version. If the rest of its save is missing, an earlier one takes its place, or
         the path stays as it is. Missing sidecars delay it for a limited time. It is delivered as a link only
-        if the rule allows that, and it need not change in step with other files.
+        if the rule allows that, and it need not change together with other files.
 
         `mirrored` says that this node also mirrors the folder. Without a version to put, the result is:
 
@@ -321,10 +357,10 @@ class Planner:
             self._saves.forget(slot)
             return Otherwise.LEAVE
         entry = self.entry(slot)
-        was_behind = self._behind_bundle.pop(slot, None)
-        since = self._bare_since.pop(slot, now)
+        searched_for = self._behind_bundle.pop(slot, None)
+        waiting_since = self._awaits_sidecars_since.pop(slot, now)
         chosen = self._choose(slot, rule, entry, now)
-        # An inbox keeps no earlier save.
+        # An inbox keeps no earlier save, so its files are delivered one by one.
         is_of_a_save = isinstance(chosen, Record) and not rule.once and self._saves.is_of_a_save(chosen, now)
         if not is_of_a_save:
             self._saves.forget(slot)
@@ -333,56 +369,65 @@ class Planner:
             if chosen is Otherwise.REMOVE or (entry and entry.is_away):
                 self.users.pop(slot.path, None)
             return chosen
-        record, swap = self._in_step(slot, chosen, now) if is_of_a_save else (chosen, Swap())
-        # Forget that the user's file stands in only if the choice has changed. Otherwise `has` would miss a
-        # shard or a target during each check, and its dependants would wake it forever.
+        record, swap = self._fit_to_save(slot, chosen, now) if is_of_a_save else (chosen, Swap())
+        # Keep the path in `users` while the choice is the same. Otherwise `has` would miss the user's shard
+        # or target during each check, and this slot and those that wait for it would wake each other forever.
         if self.users.get(slot.path) != record:
             self.users.pop(slot.path, None)
         if record is None:
             return Otherwise.HELD
         # The latest bundle in the catalog, and the one on this node that was saved with `record`.
-        newest, bundle = self.query.sidecars(record)
-        due = now
-        if newest is not None and bundle is None:  # The sidecars of this version are missing.
+        newest_bundle, bundle = self.query.sidecars(record)
+        not_before = now
+        if newest_bundle is not None and bundle is None:  # The sidecars of this version are missing.
             is_delivered = entry is not None and entry.holds(record)
-            if _is_of_later_version(newest, record):
+            if _is_of_later_version(newest_bundle, record):
                 self._behind_bundle[slot] = record
                 is_complete = is_delivered and self.entries.sidecars(slot.path)
                 # Another node may still keep this version's bundle. Search once for each version.
-                if record != was_behind and not is_complete:
+                if record != searched_for and not is_complete:
                     self.may_have_older[slot] = None
             if not is_delivered:
-                self._bare_since[slot] = since
-                is_coming = belongs_to(newest, record) or (entry is None and slot in self._behind_bundle)
-                due = since + (_BUNDLE_SECONDS if is_coming else _SIDECAR_SECONDS)
-        # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
+                self._awaits_sidecars_since[slot] = waiting_since
+                # Wait longer if the right bundle is published, or if an empty slot is searching for it.
+                is_coming = belongs_to(newest_bundle, record) or (
+                    entry is None and slot in self._behind_bundle
+                )
+                not_before = waiting_since + (_BUNDLE_SECONDS if is_coming else _SIDECAR_SECONDS)
+        # A link shows the next version once it is downloaded, even beside old sidecars or an outdated
+        # pointer. So copy a file that has sidecars, is a pointer or a `latest`, or is named by one.
         latest = self._keep_for_latest(slot) if may_link(rule, mirrored) else None
-        # So copy a file that has sidecars, is a pointer or a mirror's `latest`, or is named by one.
-        is_bound = bundle or target_of(record) or named_path(record) or self._pointers_to(slot) or latest
-        # Expect the next save to reuse this name if it is a shard or its index, or has had an earlier
-        # version. `life.since` is the sequence at which the name last ended, or 0.
+        must_copy = bundle or target_of(record) or named_path(record) or self._pointers_to(slot) or latest
+        # Expect the next save to reuse this name if it has had an earlier version, or is a shard or its
+        # index. `life.since` is the sequence of the name's last withdrawal or expiry, or 0.
         is_overwritten = record.sequence > record.life.since + 1 or index_of(record.name) is not None
         # A link would then show the next `model.pt` before its optimizer state has arrived. A link to a
         # folder would not, because each version of a folder has a path of its own.
         may_run_ahead = is_of_a_save and is_overwritten and not record.is_folder
         links = may_link(rule, mirrored) and not may_run_ahead
         links = links or (mirrored and self._stays_a_link(record, rule))
-        return PutVersion(record, bundle, links and not is_bound, due, swap)
+        return PutVersion(record, bundle, links and not must_copy, not_before, swap)
 
     def _stays_a_link(self, record: Record, rule: DeliverRule) -> bool:
         """Return whether to deliver a folder as a symlink because it was one on its author's machine.
 
         A trainer that resumes here will move its `last` with `ln -sfn`, which cannot replace a real folder.
         """
-        if rule.once or rule.link is False:
+        demands_copies = rule.once or rule.link is False  # `link` is None unless the user has set it.
+        if demands_copies:
             return False
         if any(limit.kind == record.kind for limit in self.query.rule_settings().keep):
-            return False  # The replica may be evicted.
+            return False  # `keep:` may evict the replica, and the link would dangle.
         return record.is_folder and (IS_SYMLINK in record.metadata or self._is_unmarked_link(record))
 
     def _is_unmarked_link(self, record: Record) -> bool:
-        """Return whether a folder from 0.5.0, which marks no links, is a second name of a checkpoint."""
-        if record.life.parts or record.life.undoable or last_file(record.name) is not None:
+        """Guess whether a folder was a symlink on an author with 0.5.0, which does not set `IS_SYMLINK`.
+
+        `last/` was one if a folder with a checkpoint's name, such as `checkpoint-500/`, has the same content
+        and mtime. `last_file` returns None for any folder without such a name.
+        """
+        is_from_later_release = record.life.parts or record.life.undoable
+        if is_from_later_release or last_file(record.name) is not None:
             return False
         twins = (other for other in self.query.listed(record.kind) if other.root == record.root)
         return any(
@@ -390,10 +435,10 @@ class Planner:
             for twin in twins
         )
 
-    def _in_step(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
-        """Return the version that fits the rest of its save, or None, and the batch to deliver it in.
+    def _fit_to_save(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
+        """Return the version that fits the rest of its save, and the batch to deliver it in.
 
-        Also notes for `status` why the slot waits.
+        The version is None if the slot must stay as it is. Also notes for `status` why the slot waits.
         """
         decision = self._saves.choose(slot, chosen, now)
         if decision.note:
@@ -405,8 +450,9 @@ class Planner:
     def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | Otherwise:
         """Return the catalog's choice, amended by the pointers and renames in the delivery folders."""
         if entry is None:
-            return self._ask_catalog(slot, rule, None, [], now)
-        # A pointer states a name and a root. `to_content` are those whose root is at this path now.
+            return self._ask_catalog(slot, rule, entry=None, pointers=[], now=now)
+        # A pointer states a name and a root. `to_name` are the delivered pointers with this slot's name, and
+        # `to_content` those of them whose root is at this path now.
         contents = [Target.of(slot.kind, slot.name, content.root).text for content in entry.contents]
         to_name = [] if entry.is_away else self._pointers_to(slot)
         to_content = [pointer for pointer in to_name if pointer.target in contents]
@@ -417,13 +463,13 @@ class Planner:
             self.notes[slot.path] = f"keeps version {entry.sequence} until {pointer} names another"
         if chosen is Otherwise.RENAMED:
             chosen = self._follow_rename(slot, entry)
-        # A program follows a pointer by name, also to the content of another author.
-        # With `by_node`, each author has its own slot, so only the pointers to this content count.
+        # A program opens the name that it reads in a pointer, even if another author's content is there now.
+        # With `by_node`, each author has its own slot, so only the pointers to this content keep the file.
         pointers = to_content if slot.origin else to_name
         if chosen is Otherwise.REMOVE and pointers and not entry.is_link:
             return Otherwise.HELD
         if chosen is Otherwise.REMOVE and self._is_expired_copy(entry):
-            # `step-5/` has expired, but stays for as long as a mirror's `latest` names it.
+            # `step-5/` has expired, but stays for as long as a `latest` file names it.
             latest = self._keep_for_latest(slot)
             chosen = chosen if latest is None else Otherwise.HELD
         if chosen is Otherwise.REMOVE and self._may_be_last_model(entry):
@@ -431,11 +477,13 @@ class Planner:
         return chosen
 
     def _may_be_last_model(self, entry: Entry) -> bool:
-        """Return whether a model has outlived its data folder, and no listed one has been delivered since.
+        """Return whether an expired model must stay, because it may be the only one in the folder.
 
-        Such a delivery has no replica, so the guard does not protect it.
+        This node has lost its data folder with all replicas, and the delivered `step-100.pt` has expired
+        meanwhile. Normally a delivery goes with its replica, which stays until a newer checkpoint is here.
+        This one has no replica, so keep it until a listed model, other than an empty marker, is delivered.
         """
-        # `UNVERIFIED` marks an entry that was rebuilt, and not noted during a delivery.
+        # `UNVERIFIED` marks an entry that was rebuilt from the folder. Only models are `essential`.
         if entry.signature != UNVERIFIED or entry.is_link or not KINDS[entry.key.kind].essential:
             return False
         placed = (other for other in list(self.entries.values()) if other.signature not in (None, UNVERIFIED))
@@ -445,7 +493,11 @@ class Planner:
     def _ask_catalog(
         self, slot: Slot, rule: DeliverRule, entry: Entry | None, pointers: list[Entry], now: float
     ) -> Record | Otherwise:
-        """Return the catalog's choice. If the slot is a pointer, note the targets that it waits for."""
+        """Return the catalog's choice, given the delivered `pointers` that name the slot's present content.
+
+        If the slot is itself a pointer, note the targets that it waits for. When those change, search for an
+        earlier version of the pointer, whose target may be here.
+        """
         awaited = self._awaiting.pop(slot, None)
         missing: list[Target] = []
 
@@ -464,12 +516,17 @@ class Planner:
         return chosen
 
     def _follow_rename(self, slot: Slot, entry: Entry) -> Otherwise:
-        """Return `REMOVE` if a renamed file is here under a listed name; if not, mark its slot once it is."""
-        end = self.query.record(entry.key)
-        root = "" if end is None else end.root.hex()
+        """Decide whether to remove the old path of a file that its author has renamed.
+
+        Return `REMOVE` if the file is delivered under its new name. Otherwise return `RENAMED`, which keeps
+        the old path, and have `placed` mark this slot when the new name arrives.
+        """
+        renamed = self.query.record(entry.key)
+        root = "" if renamed is None else renamed.root.hex()
         if any(self.query.is_current_name(other.key) for other in self.entries.with_root(root)):
             return Otherwise.REMOVE
-        # Games may have grown since. Their author has verified that the new name has them all.
+        # A file of *games* (training data in SQLite or JSON Lines) may have grown since the rename, and then
+        # has another root. Its author has verified that the new name has all games of the old one.
         has_games = KINDS[slot.kind].has_games
         if has_games and any(self._may_continue(entry, other) for other in list(self.entries.values())):
             return Otherwise.REMOVE
@@ -483,13 +540,13 @@ class Planner:
 
     def placed(self, slot: Slot, record: Record) -> None:
         """Note that a `PutVersion` was carried out, or that the user's own file made it unnecessary."""
-        self._bare_since.pop(slot, None)
+        self._awaits_sidecars_since.pop(slot, None)
         if (entry := self.entry(slot)) and entry.holds(record):
             self.users.pop(slot.path, None)
         else:
             self.users[slot.path] = record
-        awaited = record.origin if KINDS[slot.kind].has_games else record.root.hex()
-        for old in self._old_names.pop(awaited, ()):
+        rename_key = record.origin if KINDS[slot.kind].has_games else record.root.hex()
+        for old in self._old_names.pop(rename_key, ()):
             self.mark(old)
 
     def not_placed(self, slot: Slot) -> None:
@@ -498,7 +555,11 @@ class Planner:
         self.users.pop(slot.path, None)
 
     def checked(self, slot: Slot, before: Entry | None, now: float) -> None:
-        """Mark what depends on a slot that had the entry `before`, and warn of rivals that it leaves out."""
+        """Finish the check of a slot, whose entry was `before` when the check began.
+
+        Schedule the slots that depend on it. If several authors have different data for this one path, also
+        warn of those whose file is not delivered.
+        """
         self._follow_pointers(slot, before)
         after = self.entry(slot)
         if after is not None and (before is None or after.contents != before.contents):
@@ -507,26 +568,30 @@ class Planner:
         if len(rivals := self.query.rivals(slot)) < 2:
             return
         self._contested[slot] = rivals, self.query.counting_of(rivals)
-        shown = self.users.get(slot.path) or self.entry(slot)
+        present = self.users.get(slot.path) or self.entry(slot)
         lacking = {rival.origin for rival in rivals if not self.has(slot, rival.root.hex())}
-        if shown is None:
+        if present is None:
             return
-        others = [author for author in self.query.left_out(slot, shown.key, now) if author in lacking]
+        others = [author for author in self.query.left_out(slot, present.key, now) if author in lacking]
         if others:
             self.notes[slot.path] = (
-                f"is from {shown.key.origin}, and leaves out the file of {names_text(others)}: "
+                f"is from {present.key.origin}, and leaves out the file of {names_text(others)}: "
                 "set `by_node: true` to get all"
             )
 
     def _mark_checksums(self, slot: Slot, before: Entry | None) -> None:
-        """Schedule the checksum files of a slot under their own names."""
+        """Mark the slot of `model.pt.sha256` after a check of `model.pt`.
+
+        A checksum file can be both a sidecar and an artifact with a slot of its own.
+        """
         for path in self.entries.sidecars(slot.path):
             if path.endswith(CHECKSUMS):  # A caller may be waiting for it.
                 self.mark(slot._replace(name=slot.name + path.removeprefix(slot.path)))
         after = self.entry(slot)
         if slot.kind != "models" or before is None or after is None or after == before:
             return
-        # The old sidecar has gone with its model, and an author with 0.5.0 sends no bundle for the new one.
+        # The model was replaced, which removed its old sidecar. An author with 0.5.0 sends the new checksum
+        # only as an artifact, in no bundle, so the checksum's own slot must deliver it.
         for suffix in CHECKSUMS:
             checksum = self.query.record(after.key._replace(name=slot.name + suffix))
             if checksum is not None and checksum.life.modified_ns >= after.saved_ns:
@@ -539,7 +604,11 @@ class Planner:
         return [entry for planner in self._all() for entry in planner.entries.pointers(slot.kind, slot.name)]
 
     def _keep_for_latest(self, slot: Slot) -> Slot | None:
-        """Find a mirror's `latest` that names a slot, and have the slot checked again when that moves."""
+        """Return the slot of a `latest` file that names this slot, or a folder above it; None if none does.
+
+        This slot is then checked again when that file changes. Trainers such as DeepSpeed write a `latest`
+        into their mirror. Unlike a pointer's record, its record states only a path (`named_path`), no root.
+        """
         paths = self.query.named_paths(slot.kind).items()
         naming = (self.slot_of(key) for key, path in paths if is_within(slot.name, path))
         if (latest := next(filter(None, naming), None)) is not None:
@@ -547,12 +616,20 @@ class Planner:
         return latest
 
     def _is_expired_copy(self, entry: Entry) -> bool:
-        """Return whether a delivery that is to go can stay, and its author has not ended its name."""
+        """Return whether a delivery that is due for removal is a copy whose name has merely expired.
+
+        Only such a file can stay for a `latest`: not a link, nor one that a program here has deleted, nor one
+        that its author has withdrawn.
+        """
         record = self.query.record(entry.key)
         return not (entry.is_link or entry.is_away or record is None or record.withdrawn)
 
     def _follow_latest(self, slot: Slot, entry: Entry | None) -> None:
-        """Schedule what a `latest` has named until now, and the links that it names now."""
+        """If this changed slot is a `latest` file, mark the slots that it named before and names now.
+
+        It has moved from `step-5/` to `step-6/`. So `step-5/` may go if it has expired, and any link in
+        `step-6/` must become a copy.
+        """
         for old in self._kept_for.pop(slot, ()):
             self.mark(old)
         record = entry and self.query.record(entry.key)
@@ -574,7 +651,11 @@ class Planner:
                 planner._mark_target(target, slot, has_changed)
 
     def _mark_waiting_pointers(self, folder: "Planner", slot: Slot, has_changed: bool) -> None:
-        """Schedule our pointers whose target has arrived in a slot of `folder`."""
+        """Schedule our pointers whose target has arrived in a slot of `folder`.
+
+        If another file of the target's kind has arrived instead, an earlier version of the pointer may name
+        that file, so search for one.
+        """
         for pointer, missing in self._awaiting.items():
             targets = [target for target in missing if (target.kind, target.name) == (slot.kind, slot.name)]
             if any(folder.has(slot, target.root) and self.is_there(target) for target in targets):
@@ -592,7 +673,11 @@ class Planner:
                 self.mark(slot)
 
     def take_searches(self) -> dict[Slot, VersionsRequest]:
-        """Take the due searches for versions that this node has missed: of pointers, sidecars or saves."""
+        """Return the due requests for other nodes' lists of earlier versions, and clear `may_have_older`.
+
+        A slot needs an earlier version if the newest sidecars are ahead of its file, if its newest save is
+        torn, or if it is a pointer without its target. The driver passes each answer to `older_version`.
+        """
         found = {}
         for slot in self.may_have_older:
             if slot in self._behind_bundle:
@@ -605,15 +690,19 @@ class Planner:
 
     def _has_earlier_pointer(self, slot: Slot) -> bool:
         """Return whether a slot is a pointer that waits for its target, and may have earlier versions."""
-        return slot in self._awaiting and [rival.sequence for rival in self.query.rivals(slot)] != [1]
+        only_first_version = [1]  # one author, at sequence 1
+        return (
+            slot in self._awaiting
+            and [rival.sequence for rival in self.query.rivals(slot)] != only_first_version
+        )
 
     def older_version(
         self, slot: Slot, found: Iterable[tuple[Record, object]], now: float
     ) -> WaitRequest | None:
-        """Return the request for the newest version that a search found, of those that fit what is here.
+        """Return a request to download the newest `found` version that fits the files here; else None.
 
-        Return None if none fits. For example, the newest `latest.txt` names a model that has not arrived, but
-        an earlier version of it names the one that is delivered.
+        `found` answers a request of `take_searches`, with (version, its holders). For example, the newest
+        `latest.txt` names a model that has not arrived, but an earlier version names the delivered model.
         """
         versions = [version for version, _ in found]
         if slot in self._behind_bundle:
@@ -630,4 +719,6 @@ class Planner:
             record = first_usable(later, entry, self.is_there)
         if record is None:
             return None
-        return WaitRequest(record.kind, record.name, record.origin, None, record.sequence, _FETCH_SECONDS)
+        return WaitRequest(
+            record.kind, record.name, record.origin, version=record.sequence, timeout=_FETCH_SECONDS
+        )

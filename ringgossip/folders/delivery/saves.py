@@ -1,32 +1,22 @@
 """Deliver the files of a save together: rule 4 of `docs/mirrors.md`.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. Each
-names others as its *partners*. A save is *torn* if no download can complete it. A *slot* is one path of the
-delivery folder, for which versions and authors compete. A *step* is a checkpoint folder such as `step-5/`,
-into which several machines may save.
+A trainer writes `model.pt` and `optimizer.pt` together, as one *save*, but they arrive one by one. A program
+would load the new model beside the old optimizer state without any error. So each version names other files
+of its save as its *partners* (`content/saves.py`), and its *slot*, its path in the delivery folder, waits for
+them. The folder gets the newest save that this node has in full, in one batch and in the order of writing.
+Nothing waits for a file that the folder does not deliver or want.
 
-A folder gets the newest save that this node has in full (`content/saves.py`), in one batch and in the order
-of writing. Files that the folder does not deliver or want are not waited for. If part of the newest save was
-lost with its author, the last whole one is fetched from the previous versions that others keep. If that was
-the author's first save, the last whole one is that of the trainer before it.
+If the trainer dies when it has sent only `model.pt`, the save is *torn*: no download can complete it. The
+last whole save is then fetched from the previous versions that other nodes keep (`take_searches`). If the
+torn save was that trainer's first, the folder gets the save of the trainer before it.
 
-Several renames are not atomic, and shards of two saves load together without any error. So a shard index is
-removed during the batch, and delivered after it.
+A save that its program has declared with `commit` is delivered whole or not at all. Any other save is a guess
+by the author's node, and a wrong guess must not block a folder for ever. So a file of such a save may *go
+ahead*: it is delivered without its partners, and with a warning (`_gives_up`, `_is_far_behind`).
 
-The files that other machines have saved into the same step go in that batch too (`steps.py`). No
-timer releases a step that lacks some of them: the next one does.
-
-A commit is delivered whole or not at all. An observed save is a guess, which must not block a folder
-indefinitely. So one of its files goes ahead of its partners, with a warning, if
-
-- the folder has nothing like it, and the cluster has no whole save;
-- its author is alive, and for a minute has not published a partner, or has none to go with a new name;
-  but not if that author may have got a model back from the bucket;
-- its partners have failed to keep up for several saves and minutes, as on a slow link.
-
-A *commit* is a save that its program has declared complete; its files are *committed*. Any other save is
-*observed*: the author's mirror has inferred it. An *obstacle* says why a file waits for the files of other
-machines in its step. It is *final* if no download will remove it.
+Several machines may save into one checkpoint folder, a *step*, such as `step-5/`. All their files go in the
+same batch, and until they are here, an *obstacle* says why the step waits (`steps.py`). No timer ends that
+wait. But if `step-6/` lacks the same files, the job has become smaller, and `step-5/` is delivered.
 """
 
 from collections.abc import Iterator
@@ -46,36 +36,44 @@ from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
 
 _SEARCH: Final = Backoff(5.0, 600.0)  # A search may cost requests to the bucket.
-_TORN_SECONDS: Final = 60.0  # until a file gives up on a whole save
+_TORN_SECONDS: Final = 60.0  # until a file of a torn save may go ahead
 _BEHIND_SECONDS: Final = 10.0  # until `status` says that a folder is behind
 _MAX_LAG: Final = 600.0  # seconds for which a file waits while later saves arrive
-_AHEAD: Final = "is of a later save than other files of its folder"
-_MAX_CHECKED: Final = 250
+_AHEAD: Final = "is of a later save than other files of its folder"  # This note marks a file that went ahead.
+_MAX_CHECKED: Final = 250  # waiting slots for each call of `check_all`
 
 
 class Swap(NamedTuple):
-    """Files that are delivered in one batch."""
+    """Files that are delivered in one batch. `Swap()` means that a file is delivered on its own.
+
+    Several renames are not atomic, and a model's shards from two saves load together without any error. So
+    their index, such as `model.safetensors.index.json`, is removed during the batch, and delivered after it.
+    """
 
     slots: tuple[Slot, ...] = ()  # in the order in which they were written
-    index_path: str = ""  # a shard index to remove once they are staged
+    index_path: str = ""  # the index to remove just before the renames; empty if there is none
 
 
 class Decision(NamedTuple):
     """What a slot should hold."""
 
-    record: Record | None  # None: whatever it has
+    record: Record | None  # None: leave the slot as it is
     swap: Swap = Swap()
     note: str = ""  # for `status`
     is_torn: bool = False  # No download will complete the newest save.
 
 
 class _Waiting(NamedTuple):
-    newest: Record  # of the versions here
+    """A slot whose newest version waits for other files, or has gone ahead of them."""
+
+    newest: Record  # of the versions on this node
     decision: Decision
-    since: float
+    since: float  # when the wait began, or the slot last got a version of a whole save
 
 
 class _Search(NamedTuple):
+    """How often other nodes were asked for a slot's earlier versions, and when to ask again."""
+
     tries: int = 0
     due: float = 0.0
 
@@ -87,22 +85,26 @@ class SaveDeliveries:
         self._folder = folder
         self._query = folder.query
         self._steps = FolderSteps(folder)
-        self._by_step: dict[str, dict[Slot, None]] = {}  # the slots that wait for other machines' files there
-        self._by_author: dict[tuple[str, str], FolderVersions] = {}
-        self._due: dict[Slot, tuple[Slot, ...]] = {}  # for each file of a whole save, all of them
+        self._by_step: dict[str, dict[Slot, None]] = {}  # `step-5/` -> the slots that wait for it to be whole
+        self._by_author: dict[tuple[str, str], FolderVersions] = {}  # a cache, by (kind, author)
+        self._batches: dict[Slot, tuple[Slot, ...]] = {}  # a cache: slot -> all slots of its batch
         self._waiting: dict[Slot, _Waiting] = {}
-        self._dependants: dict[Slot, dict[Slot, None]] = {}  # the slots that wait for each
+        self._dependants: dict[Slot, dict[Slot, None]] = {}  # slot -> the slots that wait for it
         self._searches: dict[Slot, _Search] = {}
-        self._sought: dict[Slot, Record] = {}  # for each file that is searched for, a version that waits
+        self._sought: dict[Slot, Record] = {}  # slot being searched for -> a waiting version of its torn save
 
     def changed(self) -> None:
-        """Forget what was looked up, because a record or a copy has changed."""
+        """Clear the caches, because the catalog or this node's stored files have changed."""
         self._steps = FolderSteps(self._folder)
         self._by_author.clear()
-        self._due.clear()
+        self._batches.clear()
 
     def marked(self, slot: Slot) -> None:
-        """Schedule the slots that wait for the step of one that has changed. It may be our own file."""
+        """Note that a slot's file has changed, and schedule the slots that wait for a step like its own.
+
+        A change of `step-6/rank1.pt` schedules all that wait for any `step-*/`. This node may have saved
+        that file itself, so waiting for its delivery (`placed`) is not enough.
+        """
         if not self._by_step:
             return
         for folder in numbered_folders(slot.name):
@@ -111,24 +113,30 @@ class SaveDeliveries:
                     self._folder.schedule(waiting)
 
     def is_withheld(self, slot: Slot, now: float) -> bool:
-        """Return whether a slot's first version was saved with files that are lost, so it stays empty."""
+        """Return whether a slot will stay empty, because its only version was saved with files that are lost.
+
+        A caller that waits for the folder to be up to date skips such a slot.
+        """
         if slot not in self._waiting:
             return False
         newest, decision, _ = self._waiting[slot]
-        # `life.since` is the sequence at which the name last ended, or 0.
-        if newest.sequence != newest.life.since + 1:
+        if newest.sequence != _first_sequence(newest):
             return False
         versions = self._versions(newest, now)
         if (obstacle := versions.obstacle(newest)) is not None:
             return obstacle.is_final
         if not decision.is_torn or decision.record or versions.obtainable.choose(newest.name):
+            return False  # The slot has a version to deliver, or downloads can bring one.
+        if self._author_still_has(newest, now) or self._of_earlier_trainer(slot, newest, now):
             return False
-        if self._has_its_author(newest, now) or self._of_earlier_trainer(slot, newest, now):
-            return False
+        # An uncommitted file without an alternative will go ahead (`_gives_up`), and so fill the slot.
         return is_committed(newest) or self._has_alternative(slot, newest, now)
 
     def is_of_a_save(self, record: Record, now: float) -> bool:
-        """Return whether a version has partners, and was not saved by this node's own program."""
+        """Return whether a version must be delivered with other files: its partners, or the rest of its step.
+
+        A version that this node's own program has saved waits for nothing, unless a rollback restored it.
+        """
         is_saved_here = self._query.is_ours(record) and not is_rollback(record)
         may_have_partners = record.life.partners or index_of(record.name)
         if is_saved_here or self._query.steps.of(record) is not None:
@@ -163,30 +171,37 @@ class SaveDeliveries:
             self._folder.schedule(dependant)
 
     def placed(self, slot: Slot, key: ArtifactKey, now: float) -> None:
-        """Schedule the slots that have waited for this one, and the index that it may have removed."""
+        """Note that a slot got new content, and schedule the slots that have waited for it.
+
+        For a shard, also schedule its index, which the batch may have removed (see `Swap`).
+        """
         self.schedule_dependants(slot)
         if slot in self._waiting and self._waiting[slot].decision.note != _AHEAD:
             self._waiting[slot] = self._waiting[slot]._replace(since=now)  # The folder has made progress.
         index = index_of(key.name) or key.name
-        if index != key.name and (of_index := self._folder.slot_of(key._replace(name=index))):
-            self._folder.schedule(of_index)
+        if index != key.name and (index_slot := self._folder.slot_of(key._replace(name=index))):
+            self._folder.schedule(index_slot)
 
     def check_all(self, now: float) -> None:
-        """Schedule the waiting slots whose decision is outdated. Of thousands, each call checks a part."""
+        """Schedule the waiting slots whose decision is outdated.
+
+        Thousands may wait, so each call checks the first `_MAX_CHECKED`, and moves those to the back.
+        """
         self.changed()
         if not self._waiting:
             self._dependants.clear()
             self._by_step.clear()
         for slot in list(islice(self._waiting, _MAX_CHECKED)):
-            newest, decision, since = self._waiting[slot] = self._waiting.pop(slot)  # Now it is the last.
+            newest, decision, since = self._waiting[slot] = self._waiting.pop(slot)
             if self._decide(slot, newest, since, now) != decision:
                 self._folder.schedule(slot)
 
     def _versions(self, record: Record, now: float) -> FolderVersions:
         """Return the cached lookups for the files of a record's author.
 
-        They choose versions that make a whole save: among those on this node (`here`), among the latest
-        (`newest`), or among all that can be fetched (`obtainable`).
+        Their `here.choose(name)` returns a file's version in the last save that is whole on this node, or
+        None. `newest.choose` considers only the latest fetchable version of each file instead, and
+        `obtainable.choose` all versions that can be fetched.
         """
         author = record.kind, record.origin
         if author not in self._by_author:
@@ -196,9 +211,11 @@ class SaveDeliveries:
     def _decide(self, slot: Slot, newest: Record, since: float, now: float) -> Decision:
         """Return what a slot should hold, which has been waiting for its save from the time `since`.
 
-        That is `newest` if all of its save is here, or if it goes ahead by the rules at the top. Otherwise it
-        is the version of an earlier whole save, unless the slot has that or a later one. Failing that, the
-        slot stays as it is.
+        In order of preference, that is:
+
+        1. `newest`, if all of its save is here, or if it goes ahead;
+        2. the file's version in an earlier whole save, unless the slot has that or a later one;
+        3. whatever the slot holds now.
         """
         versions = self._versions(newest, now)
         # No other file waits for this one, as when its name has expired. Only its step can delay it.
@@ -206,20 +223,20 @@ class SaveDeliveries:
             return Decision(None if self._steps.obstacle(newest) else newest)
         # This file's version in the last save that is whole on this node.
         record = versions.here.choose(newest.name)
-        if record is not None and not is_older(record, newest):
+        if record is not None and not is_older(record, newest):  # The newest save is whole.
             if self._is_still_ahead(slot, newest, versions):
                 return self._waiting[slot].decision
             if self._awaits_shards(newest, versions):
-                return Decision(None)
+                return Decision(record=None)
             return Decision(newest, self._swap(slot, newest, versions))
         waited = now - since
         # Even with the latest available version of every file downloaded, a partner would be missing.
         is_torn = versions.newest.choose(newest.name) is None
-        is_searched = is_torn and waited >= _BEHIND_SECONDS
+        may_use_earlier_trainer = is_torn and waited >= _BEHIND_SECONDS
         if (obstacle := versions.obstacle(newest)) is not None:
-            is_torn |= obstacle.is_final
+            is_torn |= obstacle.is_final  # No download can complete the step.
             note = f"waits, because {obstacle.why}" if waited >= _BEHIND_SECONDS else ""
-        elif is_searched and (earlier := self._of_earlier_trainer(slot, newest, now)) is not None:
+        elif may_use_earlier_trainer and (earlier := self._of_earlier_trainer(slot, newest, now)) is not None:
             note = "waits for other files of its newest save, which no living node has"
             # A trainer took over, and was lost before its first save was sent in full. Use the file of the
             # trainer before it, once that and its partners are on this node.
@@ -237,16 +254,17 @@ class SaveDeliveries:
             why = "no living node has" if is_torn else "are still to arrive"
             is_late = is_torn or waited >= _BEHIND_SECONDS
             note = f"waits for other files of its newest save, which {why}" if is_late else ""
+        # `newest` has to wait. Meanwhile deliver `record`, from an earlier save, if that is progress.
         entry = self._folder.entry(slot)
         if record is None or not versions.lacks(slot, record) or self._awaits_shards(record, versions):
-            return Decision(None, note=note, is_torn=is_torn)
+            return Decision(record=None, note=note, is_torn=is_torn)
         if entry is not None and is_older(record, entry):
-            return Decision(None, note=note, is_torn=is_torn)
+            return Decision(record=None, note=note, is_torn=is_torn)
         swap = self._swap(slot, record, versions) if record.key == newest.key else Swap()
         return Decision(record, swap, note, is_torn)
 
     def _is_still_ahead(self, slot: Slot, newest: Record, versions: FolderVersions) -> bool:
-        """Return whether a file that has gone ahead is still without a partner."""
+        """Return whether a file has gone ahead, and one of its partners is still not delivered."""
         waiting = self._waiting.get(slot)
         if waiting is None or waiting.newest != newest or waiting.decision.note != _AHEAD:
             return False
@@ -272,34 +290,42 @@ class SaveDeliveries:
         If it overwrites a shard, the batch also names the index, which is removed meanwhile.
         """
         index = index_of(record.name)
-        if _follows_the_batch(record) or not versions.lacks(slot, record):
+        if _is_outside_batch(record) or not versions.lacks(slot, record):
             return Swap()
         # Work the batch out once, for all of its slots.
-        if slot not in self._due:
-            save = sorted(self._with_other_shares(record, versions), key=writing_order)
-            files = ((versions.slot(file.name), file) for file in save if not _follows_the_batch(file))
+        if slot not in self._batches:
+            save = sorted(self._files_of_all_machines(record, versions), key=writing_order)
+            files = ((versions.slot(file.name), file) for file in save if not _is_outside_batch(file))
             due = tuple(other for other, file in files if other and versions.lacks(other, file))
-            self._due |= dict.fromkeys((slot, *due), due)
-        of_index = None if index is None else versions.slot(index)
+            self._batches |= dict.fromkeys((slot, *due), due)
+        index_slot = None if index is None else versions.slot(index)
         replaces_shard = (
-            of_index is not None and versions.is_delivered(of_index) and versions.is_delivered(slot)
+            index_slot is not None and versions.is_delivered(index_slot) and versions.is_delivered(slot)
         )
         return Swap(
-            self._due[slot],
-            of_index.path if of_index is not None and replaces_shard else "",
+            self._batches[slot],
+            index_slot.path if index_slot is not None and replaces_shard else "",
         )
 
-    def _with_other_shares(self, record: Record, versions: FolderVersions) -> list[Record]:
-        """Return the files of a version's save, and those we hold that other machines saved in its steps."""
+    def _files_of_all_machines(self, record: Record, versions: FolderVersions) -> list[Record]:
+        """Return the files of a version's save, plus other machines' files in the same steps.
+
+        For `step-5/rank0.pt` that adds `step-5/rank1.pt`, if this node has downloaded it.
+        """
         save = versions.here.save_of(record.name)
         steps = dict.fromkeys(filter(None, map(self._query.steps.of, save)))
         others = (file for step in steps for file in step.saved if file.origin != record.origin)
         return save + [file for file in others if self._query.holds(file) and not self._query.is_ours(file)]
 
     def _of_earlier_trainer(self, slot: Slot, newest: Record, now: float) -> Record | None:
-        """Return the version that counted before a lost author's, unless that author has a whole save."""
+        """Return the previous trainer's version of a file, to deliver instead of the torn `newest`.
+
+        Trainer B takes over from A, and dies when it has sent `model.pt` but no `optimizer.pt`. The result is
+        A's `model.pt`, provided that its partners can be fetched. It is None if B may still send the rest, if
+        B has an earlier whole save, or if the slot already holds a version of B's.
+        """
         versions = self._versions(newest, now)
-        if self._has_its_author(newest, now) or versions.obtainable.choose(newest.name):
+        if self._author_still_has(newest, now) or versions.obtainable.choose(newest.name):
             return None
         entry = self._folder.entry(slot)
         if entry is not None and entry.key == newest.key:
@@ -311,28 +337,39 @@ class SaveDeliveries:
         return earlier if theirs.has_partners(earlier, theirs.obtainable) else None
 
     def _gives_up(self, slot: Slot, newest: Record, waited: float, now: float) -> bool:
-        """Return whether to deliver a file of a torn save without its partners, after `waited` seconds."""
+        """Return whether a file of a torn save goes ahead of its partners, after `waited` seconds.
+
+        It waits for at least `_TORN_SECONDS`, and an empty slot prefers an earlier whole save. After that:
+
+        - If the author still has its files, it goes ahead if the slot is empty or a partner is unpublished.
+        - Otherwise it goes ahead only if the folder would be left without any file like it.
+        """
         if waited < _TORN_SECONDS:
             return False
         versions = self._versions(newest, now)
         if not versions.is_delivered(slot) and versions.obtainable.choose(newest.name):
             return False  # An earlier save is being fetched.
-        if self._has_its_author(newest, now):
-            # Its next save may have overwritten an unsent partner. The last whole save stays then.
+        if self._author_still_has(newest, now):
+            # If all partners were published, the author's next save may have overwritten one before it was
+            # sent. A slot that holds the last whole save then keeps it.
             return not versions.is_delivered(slot) or versions.has_unpublished_partner(newest)
         return not self._has_alternative(slot, newest, now)
 
-    def _has_its_author(self, record: Record, now: float) -> bool:
+    def _author_still_has(self, record: Record, now: float) -> bool:
         """Return whether a version's author is alive, and can be taken to still have what it saved.
 
-        A trainer that is restored from a bucket has its old name, but only the part that had been uploaded.
+        A trainer that is restored from a bucket has its old node name, but only the files that had been
+        uploaded. So the answer is no for a model in the bucket whose author has restarted since saving it.
         """
         query = self._query
         has_restarted = record.kind == "models" and not query.is_from_present_run(record)
         return query.is_living(record.origin, now) and not (has_restarted and query.in_bucket(record))
 
     def _has_alternative(self, slot: Slot, record: Record, now: float) -> bool:
-        """Return whether the folder has a file like this one, or is getting one from a whole save."""
+        """Return whether the folder has a file like this one, or can get one from a whole save.
+
+        Names are alike if they differ only in numbers or ids, as `step-100.pt` and `step-200.pt` do.
+        """
         if self._folder.has_like(slot):
             return True
         pattern = pattern_of(record.name)
@@ -342,9 +379,11 @@ class SaveDeliveries:
     def _is_far_behind(self, slot: Slot, newest: Record, waited: float) -> bool:
         """Return whether a slot has waited longer than `_MAX_LAG`, and is at least two versions behind.
 
-        Time alone is not enough: on a slow link, a single save may take any length of time.
+        Its partners then fail to keep up with the trainer, and the file goes ahead. Time alone does not show
+        that: on a slow link, a single save may take any length of time.
         """
         entry = self._folder.entry(slot)
+        # An empty slot is treated as being just before the name's first version.
         delivered = newest.life.since if entry is None else entry.sequence
         return newest.sequence > delivered + 1 and waited > _MAX_LAG
 
@@ -353,14 +392,14 @@ class SaveDeliveries:
     def take_searches(self, now: float) -> Iterator[Slot]:
         """Yield the slots for whose earlier versions to ask other nodes now, and back off their next search.
 
-        A new reader finds the newest save torn. Other nodes may still keep the versions that it overwrote.
+        A reader joins after the trainer has died, and finds version 8 of `model.pt` but only version 7 of
+        `optimizer.pt`. Other nodes may still keep version 7 of the model.
         """
-        # Only an overwritten name has earlier versions: `life.since + 1` is the sequence of its first. Search
-        # if the slot is empty, or has gone ahead of its partners.
+        # Only an overwritten name has earlier versions. Search if its slot has gone ahead, or is empty.
         stranded = {
             slot: newest
             for slot, (newest, decision, _) in self._waiting.items()
-            if decision.is_torn and newest.sequence > newest.life.since + 1
+            if decision.is_torn and newest.sequence > _first_sequence(newest)
             if decision.record == newest or not self._versions(newest, now).is_delivered(slot)
         }
         self._searches = {slot: self._searches.get(slot, _Search()) for slot in stranded}
@@ -388,15 +427,21 @@ class SaveDeliveries:
         )
 
 
-def _follows_the_batch(record: Record) -> bool:
+def _first_sequence(record: Record) -> int:
+    """Return the sequence of a name's first version: 1, or the next after its last withdrawal or expiry."""
+    return record.life.since + 1
+
+
+def _is_outside_batch(record: Record) -> bool:
     """Return whether a file is left out of the batch of its save.
 
-    A shard index is removed during the batch, and delivered after it. A checksum file is delivered as the
-    sidecar of its model, unless it is part of a commit.
+    A shard index is removed during the batch, and delivered after it. A checksum file, such as
+    `model.pt.sha256`, is written by the delivery of its model, unless it is part of a commit.
     """
     return record.name.endswith(INDEXES if is_committed(record) else (*INDEXES, *CHECKSUMS))
 
 
 def _shards_of(index: Record) -> list[str]:
+    """Return the names of the shards that an index's record states; [] for any other record."""
     save = save_of(index) if index_of(index.name) == index.name else None
     return [] if save is None else shard_names(index.name, save.shards)

@@ -1,8 +1,11 @@
 """Apply `match:` to the files inside a folder that is named after its score.
 
-Until 0.5.0, `best-0.9/model.pt` travelled on its own, and `match: "*.pt"` delivered it. The folder is now one
-artifact, and that rule still takes it. But no record lists a folder's files, so until the folder has arrived
-it is *undecided*: it has no rule, but the rest of its save waits for it.
+A trainer saves `best-0.9/model.pt`, and a reader's `deliver:` rule has `match: "*.pt"`. Until 0.5.0 that file
+was sent on its own, and the rule matched it. Now `best-0.9/` is sent as one artifact, whose name does not
+match, but the rule must still deliver it.
+
+Only the download shows which files a folder has. Until then the folder is *undecided*: no rule applies to it
+yet, but the files that were saved together with it wait for it.
 """
 
 from collections.abc import Callable
@@ -19,7 +22,7 @@ ListingOf = Callable[[Record], Listing | None]  # returns the files of a folder 
 
 
 class ScoredFolders:
-    """Queries for one delivery folder. `entry` returns what a slot holds."""
+    """Matches the rules of one delivery folder. `entry` returns what was delivered at a path (`Slot`)."""
 
     def __init__(self, query: Queries, listing_of: ListingOf, entry: Callable[[Slot], Entry | None]) -> None:
         self._query = query
@@ -27,8 +30,8 @@ class ScoredFolders:
         self._entry = entry
 
     def matches(self, rule: DeliverRule, name: Slot | ArtifactKey) -> bool:
-        """Return whether this is such a folder, and is known to have a file that the rule matches."""
-        # This judges by the name alone, and is true only for models.
+        """Return whether `name` is a folder like `best-0.9/` that is known to have a file for this rule."""
+        # `may_match_inside` judges by the name alone, and is true only for models.
         if not rule.may_match_inside(name.kind, name.name):
             return False
         folder = name.name.removesuffix("/") + "/"
@@ -37,18 +40,20 @@ class ScoredFolders:
             files = (file.path for listing in listings for file in listing.entries if file.is_file)
             return any(fits(folder + path, rule.match) for path in files)
         if any(map(self._query.has_shared_copy, versions)):
-            return True  # Another node of our storage group has the listing.
-        # What was delivered keeps its rule without a replica, so that it is removed when it ends.
+            return True  # Another node stores it on a disk that we share, and only that node has the listing.
+        # This node stores no copy to look into. If it has delivered the folder, the rule must still apply,
+        # or the delivery would not be removed when the folder expires.
         entry = self._entry(Slot.of(ArtifactKey(name.kind, name.origin, folder), rule.by_node))
         return entry is not None and entry.key.name == folder
 
     def is_undecided(self, rule: DeliverRule, key: ArtifactKey) -> bool:
-        """Return whether a folder that the rule may match is on its way here, or even its record is."""
+        """Return whether the rule may match a folder whose files, or even whose record, are yet to arrive."""
         if not rule.may_match_inside(key.kind, key.name):
             return False
         versions = self._query.named(key.kind, key.name.removesuffix("/") + "/")
         if not versions:
-            return not self._query.named(key.kind, key.name)  # `loss=0.25.ckpt` may be a single file.
-        # It is on its way if it has not ended, and this node wants it (`awaits`) but has no copy yet.
+            # No such folder is known. Expect one, unless the name is a known file, such as `loss=0.25.ckpt`.
+            return not self._query.named(key.kind, key.name)
+        # A version will arrive if it is neither withdrawn nor expired, and this node wants it (`awaits`).
         listed = (version for version in versions if not self._query.unlisted(version))
         return any(self._query.awaits(version) and not self._query.holds(version) for version in listed)

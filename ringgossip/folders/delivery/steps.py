@@ -1,8 +1,8 @@
-"""Hold the files of one machine back until a delivery folder can get those of the others in their step.
+"""Delay the files of one machine's checkpoint until those of the job's other machines are here too.
 
-A *step* is a checkpoint folder such as `step-5/`, into which each machine of a job saves its own files. A
-program cannot load a part of it. A *slot* is one path of the delivery folder, for which versions and authors
-compete. A name is *unlisted* once it has been withdrawn or has expired.
+Machine A saves `step-5/rank0.pt`, and machine B saves `step-5/rank1.pt`. Such a checkpoint folder is a
+*step*. A program cannot load half of it, so `rank0.pt` is not delivered before `rank1.pt` has arrived.
+`content/steps.py` finds the steps in the catalog; this module compares them with the files on this node.
 """
 
 from typing import NamedTuple, Protocol
@@ -16,7 +16,7 @@ from ringgossip.protocol.peer.queries import Queries
 
 
 class Folder(Protocol):
-    """What these lookups and their callers need of a `Planner`."""
+    """A delivery folder, in which a `Slot` is one path. `Planner` implements and documents these methods."""
 
     query: Queries
 
@@ -39,14 +39,14 @@ class Obstacle(NamedTuple):
     """Why a step is not delivered."""
 
     step: Step
-    why: str
-    is_final: bool  # No download will remove it.
+    why: str  # for `status`
+    is_final: bool  # No download can complete the step: a file is unpublished, or no living node has it.
 
 
 class FolderSteps:
     """Finds out which steps one delivery folder cannot have in full.
 
-    It caches its answers, so make a new one when the catalog or the copies have changed.
+    It caches its answers, so make a new one when the catalog or this node's stored files have changed.
     """
 
     def __init__(self, folder: Folder) -> None:
@@ -60,31 +60,32 @@ class FolderSteps:
         step = self._query.steps.of(record)
         if step is None or self._is_in_place(record):
             return None
-        has_ended = self._query.is_unlisted(record.key)
-        # If some files of this step have ended: the job's latest whole step. Otherwise None.
-        later = self._query.steps.successor_of_ended(step)
-        if not has_ended and later is not None and later.time > step.time:
-            return None  # The user has kept a part of an old step, such as its weights.
+        is_unlisted = self._query.is_unlisted(record.key)  # Its name was withdrawn, or has expired.
+        # If some files of this step are unlisted: the job's latest whole step. Otherwise None.
+        successor = self._query.steps.successor_of_ended(step)
+        if not is_unlisted and successor is not None and successor.time > step.time:
+            return None  # The user has kept this file of an old step, such as its weights, and not the rest.
         # The listed files of a step share one answer, and its unlisted files another.
-        question = step, has_ended
+        question = step, is_unlisted
         if question not in self._obstacles:
-            is_whole = self._query.steps.is_whole(record, self._has)
+            is_whole = self._query.steps.is_whole(record, self._is_here_or_unwanted)
             self._obstacles[question] = None if is_whole else self._why_not_whole(step, record)
         return self._obstacles[question]
 
     def _why_not_whole(self, step: Step, record: Record) -> Obstacle | None:
         """Return why a file of an incomplete step waits; None if it is delivered anyway.
 
-        It is delivered if the rest is lost, no step came before, and the folder has no file like it.
+        It is delivered if a missing file is lost, no step came before, and the delivery folder has no file
+        whose path differs only in numbers or ids.
         """
         if self._query.is_unlisted(record.key):
             return Obstacle(step, f"{step.folder} was deleted before all of it had arrived", is_final=False)
-        # Even the catalog has fewer files in it than in the step before: a rank has not published its own.
+        # The catalog lists fewer files for this step than for the one before: a rank has not published yet.
         if step.is_partial:
             return Obstacle(step, step.why_partial(), is_final=True)
         # `saved` leaves out later additions, such as an evaluator's results.
-        missing = [file for file in step.saved if not self._has(file)]
-        # No version of a file counts if none can be fetched any more.
+        missing = [file for file in step.saved if not self._is_here_or_unwanted(file)]
+        # `counting_of` returns None if no version of the file can be fetched any more.
         lost = [file for file in missing if self._query.counting_of([file]) is None]
         if not lost:
             return Obstacle(step, f"files of {_authors(missing)} are still to arrive", is_final=False)
@@ -96,15 +97,16 @@ class FolderSteps:
         )
 
     def _is_in_place(self, record: Record) -> bool:
+        """Return whether this version's content has been delivered already."""
         slot = self._folder.slot_of(record.key)
         return slot is not None and self._folder.has(slot, record.root.hex())
 
-    def _has(self, newest: Record) -> bool:
+    def _is_here_or_unwanted(self, newest: Record) -> bool:
         """Return whether a step need not wait for this file: it is available here, or is not wanted here."""
         if self._folder.slot_of(newest.key) is None or self._is_in_place(newest):
             return True
         if self._query.unlisted(newest):
-            # For a name that has ended, any complete version that this node still holds will do.
+            # For a withdrawn or expired name, any complete version that this node still holds will do.
             return self._query.visible(newest.key) is not None
         # A shared copy is one that another node keeps on a disk that we can read too.
         is_here = self._query.holds(newest) or self._query.has_shared_copy(newest)
