@@ -1,25 +1,20 @@
-"""When room is short, replace a kept predecessor of a database by an extract (`content/extracts.py`).
+"""When room is short, replace an old version of a database by just the rows that were deleted from it.
 
-A user deletes 1 % of the rows (*games*) of a 10 GB database. Holders keep the whole old version for them, as
-a *predecessor*. An *extract* is a new artifact with only the deleted rows, which frees the other 99 %.
+A user deletes 1 % of the rows (*games*) of a 10 GB database. So that those rows are not lost, each holder
+keeps the whole old version, as a *predecessor*. An *extract* (`content/extracts.py`) is a new artifact with
+only the deleted rows, which frees the other 99 %.
 
-1. `begin` chooses a predecessor and the next later version here, which is retained meanwhile.
-2. The driver copies the rows that this successor lacks, verifies and syncs them, and publishes them.
-3. `succeeded` proposes the removal. The guard requires that the successor and the extract are still here.
+1. `begin` chooses a predecessor and its *successor*: the next later version on this node. Each holder makes
+   its own extract, because holders have different successors.
+2. The caller copies the rows that the successor lacks, verifies and syncs them, and publishes them.
+3. `succeeded` proposes to remove the predecessor. `Guard`, which checks every removal, requires that the
+   successor and the extract are still here.
 
-A disk with room extracts only from a database whose predecessors pile up. Unless a download waits for the
-room, a database with hidden clean-ups (`cleanups.py`) gets one attempt in `_COOLDOWN`: in a rolling window,
-the next version would replace each extracted predecessor by another.
+A job's progress is not stored. After a crash the predecessor is still there, and the job starts again with
+the same name for its extract.
 
-Nothing else is stored. After a crash at any step the predecessor is still there, and the work begins again
-under the same name. Each holder makes its own extract, because holders have different successors.
-An extract ends when its predecessor would have: with that version's expiry, withdrawal or retired author.
-
-Terms:
-
-- The *visible* version of an artifact is the newest complete one on this node.
-- A *claim* is a reason to keep a copy, such as a pin. The *guard* checks each removal against the claims.
-- A *hidden clean-up* deletes games while at least as many are added. A *rolling window* does so all the time.
+In this file, an artifact's *visible* version is the newest complete one on this node. An artifact is *listed*
+until it *ends*: it expires, is withdrawn, or its author is retired.
 """
 
 from collections.abc import Callable
@@ -41,10 +36,10 @@ MIN_BYTES: Final = 2**20  # A smaller predecessor is not worth another artifact.
 _MIN_GAIN: Final = 3
 _RETRY: Final = 60.0  # seconds after a first failure; it doubles, because each attempt reads two whole files
 _MAX_RETRY: Final = 6 * 3600.0
-_COOLDOWN: Final = 300.0
-_BURST: Final = 4  # attempts before the first cooldown: a few clean-ups in a row are no rolling window
+_COOLDOWN: Final = 300.0  # seconds between attempts on one database; `Extraction._can_wait` says why
+_BURST: Final = 4  # attempts before the first cooldown, so that a few deletions in a row cause no delay
 _QUIET: Final = 3600.0  # seconds without an attempt until the next burst
-_PILE: Final = 4  # see `Extraction.excess`
+_PILE: Final = 4  # With more wasted copies of a database (`Extraction.excess`), extract even if room is left.
 _REMEDY: Final = "free some space; or run `withdraw --up-to` on its author, and then `gc --force` here"
 
 
@@ -89,15 +84,16 @@ class Extraction:
         self._end = end
         self._caught_up = caught_up
         self._failures: dict[Record, _Failure] = {}
-        self._stuck: dict[Record, str] = {}  # The disk needs their room, but they stay for this reason.
+        self._stuck: dict[Record, str] = {}  # predecessor whose room we need -> why it cannot be extracted
         self._attempts: dict[ArtifactKey, _Attempts] = {}
-        self._cooling: set[ArtifactKey] = set()
-        self._overtaken: set[Record] = set()  # More of their games were deleted during the last attempt.
+        self._cooling: set[ArtifactKey] = set()  # the databases that are in a cooldown
+        # Predecessors whose extract came too late: a new version deleted more of their games during the job.
+        self._overtaken: set[Record] = set()
 
     # --- choosing ---------------------------------------------------------------------------------
 
     def candidates(self) -> list[Record]:
-        """Return the predecessors that a short disk would extract, each before its successors."""
+        """Return the predecessors that we would extract if room were short, the oldest first."""
         found = filter(self._is_candidate, self._versions.predecessors())
         return sorted(found, key=lambda record: record.sequence)
 
@@ -115,9 +111,9 @@ class Extraction:
         if newest is None or self._context.endings.ended(record) or self._catalog.unlisted(record):
             return False  # An extract would list its games again.
         if record.sequence >= newest.sequence or descent(record, newest) is Descent.FORKED:
-            return False  # Its author has yet to learn of it from us.
-        is_history = len(self._later(record)) < newest.life.versions and newest.life.versions > 1
-        return not (is_history or newest.life.pinned or self._context.flags.is_pinned(record.key))
+            return False  # The author was restored from a backup, and has yet to learn of this version.
+        is_kept_by_versions = len(self._later(record)) < newest.life.versions and newest.life.versions > 1
+        return not (is_kept_by_versions or newest.life.pinned or self._context.flags.is_pinned(record.key))
 
     def _later(self, record: Record) -> list[Record]:
         """Return the later versions that stay here, the nearest first: it lacks the fewest rows."""
@@ -131,8 +127,10 @@ class Extraction:
         return any(record not in self._stuck and self._is_candidate(record) for record in predecessors)
 
     def could_extract(self, record: Record) -> bool:
-        """Return whether nothing is known that would keep a version whole once it is a predecessor."""
-        return self._is_candidate(record) and not self._rules.is_leaving and not self._obstacle(record, 0.0)
+        """Return whether, as far as we know, we could extract a version once it is a predecessor."""
+        return (
+            self._is_candidate(record) and not self._rules.is_leaving and not self._obstacle(record, now=0.0)
+        )
 
     def excess(self, later: Record) -> float:
         """Estimate how many whole copies are wasted on the predecessors of `later`.
@@ -156,26 +154,30 @@ class Extraction:
         return [record for record in candidates if record.key in keys and record.key not in self._cooling]
 
     def begin(self, has_file: Callable[[Record], bool], reserved: int, now: float) -> ExtractJob | None:
-        """Start the next job and return it, or None. Report its end to `succeeded` or `failed`.
+        """Start the next job and return it, or None. The caller then calls `succeeded` or `failed`.
 
-        With room for another whole copy, only piled-up predecessors are extracted. Beyond the disk's limits,
-        any is. In between, those of a rolling window may wait for their cooldown.
+        The free space decides which predecessors are considered:
+
+        - If another whole copy fits, only those of a database that wastes more than `_PILE` copies.
+        - If the disk is already beyond its limits, all of them.
+        - In between, all but those that can wait for a cooldown (`_can_wait`).
 
         `has_file` is False for a version that is stored as a delta. Downloads leave `reserved` bytes free.
+        The job's successor is protected from removal until the job is finished.
         """
         candidates = self.candidates()
         self._failures = {record: self._failures[record] for record in candidates if record in self._failures}
         self._overtaken.intersection_update(candidates)
         self._stuck = {}
         if not candidates or self._rules.is_leaving:
-            return None  # A finished drain would not cover the extract.
-        # The next clean-up needs room for another whole copy.
-        refused = [record for _, record, _ in self._context.transfer.progress.refused()]
+            return None  # A leaving node may have handed over its data already, without the new extract.
+        refused = [record for _retry_at, record, _reason in self._context.transfer.progress.refused()]
         self._update_cooldowns(now)
+        # The next deletion of games, like a download that our disk has refused, needs room for a whole copy.
         if self._rules.fits("games", reserved + max(record.size for record in candidates + refused)):
             job = self._choose(self._piled_up(candidates), has_file, now)
             self._stuck = {}  # The disk does not need their room.
-        elif not self._rules.fits("games", 0):
+        elif not self._rules.fits("games", growth=0):
             job = self._choose(candidates, has_file, now)
         else:
             due = [record for record in candidates if not self._can_wait(record, refused)]
@@ -195,20 +197,23 @@ class Extraction:
     def _can_wait(self, record: Record, refused: list[Record]) -> bool:
         """Return whether to put off the extraction of a predecessor until its database's cooldown is over.
 
-        In a rolling window it also has the games that the next versions will delete. Once it is extracted,
-        another whole copy would be kept for those. `refused` are the downloads that wait for room.
+        A program may keep a rolling window: each version deletes the oldest games, and adds at least as many
+        (`cleanups.py`). One predecessor then also has the games that the next versions will delete. If we
+        extracted it at once, the next version would only make us keep another whole copy.
+
+        `refused` are the downloads that wait for room. If there are any, we normally extract at once.
         """
         if record.key not in self._cooling or record in self._failures:
             return False
         if refused:
-            # While its own versions keep arriving, another attempt would be overtaken too.
+            # The last extract came too late. So would the next, while this database's versions keep arriving.
             return record in self._overtaken and all(waiting.key != record.key for waiting in refused)
         visible = self._versions.visible(record.key)
         newest = self._catalog.get(record.key)
         if visible is None or newest is None or descent(record, visible).may_lack_data:
             return False
         if descent(visible, newest).may_lack_data:
-            return False  # That version needs another copy, and may be waiting for its quota.
+            return False  # `newest` must be stored beside `visible`, and may be waiting for that much quota.
         return deleted_between(record, visible) > 0
 
     def _choose(
@@ -222,20 +227,20 @@ class Extraction:
                 self._stuck[record] = "no later version is stored here as a whole file"
             elif obstacle := self._obstacle(record, now):
                 self._stuck[record] = obstacle
-            elif job is None and not self._guard.obstacle(_removal(record, successor, None), now):
+            elif job is None and not self._guard.obstacle(_removal(record, successor, extract=None), now):
                 job = ExtractJob(record, successor, record.size // _MIN_GAIN)
         return job
 
     def _obstacle(self, record: Record, now: float) -> str:
         """Return, for people, why a predecessor cannot be extracted now; empty if it can."""
         failure = self._failures.get(record)
-        if failure is not None and now < failure.retry_at and not self._was_unfinished(record, failure):
+        if failure is not None and now < failure.retry_at and not self._successor_grew(record, failure):
             return failure.reason
         if not self._may_publish(record.kind, extract_name(record)):
             return f"this node may not publish its deleted rows as {extract_name(record)}"
         return ""
 
-    def _was_unfinished(self, record: Record, failure: _Failure) -> bool:
+    def _successor_grew(self, record: Record, failure: _Failure) -> bool:
         """Return whether a failed attempt used a far too small successor, and a large enough one is here.
 
         A snapshot that was taken while the program rewrote its database lacks most rows, so the extract would
@@ -274,7 +279,7 @@ class Extraction:
     def failed(self, job: ExtractJob, reason: str, now: float, *, is_final: bool) -> None:
         """Finish a job whose predecessor has to stay, and retry it with exponential backoff.
 
-        With `is_final`, it is retried only after a restart, or with a larger successor (`_was_unfinished`).
+        With `is_final`, it is retried only after a restart, or once `_successor_grew` is true.
         """
         self._versions.release(job.successor)
         before = self._failures.get(job.predecessor)
@@ -300,7 +305,10 @@ class Extraction:
     # --- the end of an extract --------------------------------------------------------------------
 
     def end_outdated(self, now: float) -> Out:
-        """Withdraw or expire those of our extracts whose source has ended. This scans all our copies."""
+        """Withdraw or expire each extract of ours if the version that it was made from has ended.
+
+        An extract thus lasts as long as its predecessor would have. This scans all our copies.
+        """
         if not self._caught_up():
             return []  # The source may have been published again while this peer was down.
         out: Out = []

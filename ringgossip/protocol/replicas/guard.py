@@ -1,44 +1,22 @@
-"""The guard: whether a copy, or a user's file, may go.
+"""The guard: the one check on whether a copy, or a user's file, may be removed.
 
-Rules and commands only propose a removal, with the notice `RemoveCopy`. The guard judges it at the moment
-that it is carried out, so whatever happened since the proposal counts. A proposer may also ask beforehand.
+A `keep:` rule decides to evict `step-100`, and a user pins it before the file is deleted. To be safe against
+such races, rules and commands only propose a removal (`RemoveCopy`). The guard judges it at the moment that
+it is carried out. A proposer may also ask beforehand.
 
-A copy goes if both of these hold:
+A removal has a *cause*, such as expiry. A copy has *claims*: reasons to keep it, such as a pin. The copy is
+removed only if the cause may override each claim (`claims.py` has that table), and the cause is still true
+(`Guard._unmet` has that one). Most causes rest on one of two facts:
 
-1. Its cause may override each claim on it. `Guard.claims` finds those, and `claims.py` has the table.
-2. Its cause is true:
+- The artifact has *ended*, or is *unlisted*: it has expired, was withdrawn, or its author was retired.
+- Other holders have *pledged* their copies: promised to keep them for ten minutes, so that we can remove
+  ours. `copies.py` says how many must, and when one must be *lasting*: not ephemeral like a spot instance.
+  The *bucket*, the cluster's optional object storage, can count as a copy too.
 
-| cause | is true if |
-|---|---|
-| `SUPERSEDED` | always: a version with a successor needs a claim to stay |
-| `EXPIRED` | its artifact is expired, and we ended it or have compared our catalog since the start |
-| `OUTLIVED` | it is an earlier epoch whose last version is older than the artifact's lifetime |
-| `GC` | it has ended, and another disk has pledged it; or it is a superseded model |
-| `FORCED_GC` | it has ended |
-| `KEEP` | enough other disks have pledged it, or its author has ended it |
-| `SURPLUS` | the same, and it is a backup copy |
-| `NO_ROOM` | as for `SURPLUS`, also for our own predecessor; or a backup copy's author is retired |
-| `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
-| `ROTATED` | we published it; `folders/mirror/own_copies.py` weighs the rest |
-| `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
-| `UNDO_OVER` | it is the previous version of a model, or is expired (`undo.py`) |
-
-`copies.py` says how many pledges are enough, and from whom. An eviction also leaves the last lasting copy
-outside the author's zone.
-
-Terms:
-
-- The *visible* version of an artifact is the newest complete one on this node.
-- An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was retired.
-- A *pledge* is a holder's promise to keep its copy for ten minutes, so that another node can remove its own.
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- An *epoch* is the run of versions that continue one file; recreating the file starts a new one.
-- An *extract* is a small database with only the rows of a predecessor that its successor lacks.
-- An *offloaded* version is one whose author deleted the file and relies on the cluster to keep it.
-- A *backup copy* is one that a node holds only so that the cluster has enough copies.
-- A *lasting* node is one that is not marked as ephemeral, as a spot instance would be.
-- A *claim* is a reason to keep a copy, such as a pin. A *cause* is the reason for a removal.
-- A version is *safe* once a lasting node, any two nodes or the bucket have it, apart from its author.
+An artifact's newest complete version on this node is its *visible* one. An older version may still have data
+that must not be lost. If a user deletes rows (*games*) from a database, the version before stays as a
+*predecessor*, or is reduced to an *extract*, a small database of only the deleted rows. And the author of an
+*offloaded* version has deleted its own file, and relies on the cluster to keep it.
 """
 
 from collections.abc import Callable, Iterable
@@ -146,8 +124,8 @@ class Guard:
         claims = self._versions.claims_on(record)
         for claim, applies in (
             (Claim.PINNED, self._flags.is_pinned(record.key)),
-            (Claim.REVOKED_GAMES, self._is_kept_as_own(record)),
-            (Claim.OTHERS_GAMES, self._has_games_of_listed(record)),
+            (Claim.REVOKED_GAMES, self._is_republished_by_us(record)),
+            (Claim.OTHERS_GAMES, self._is_extract_of_listed(record)),
             (Claim.OFFLOADED, self._is_offloaded(record)),
             (Claim.RENAMED, self._is_history_of_renamed(record)),
             (Claim.LAST_OF_SERIES, self._last_checkpoints.is_last_of_series(record)),
@@ -165,19 +143,26 @@ class Guard:
         return claims
 
     def _is_recalled(self, record: Record) -> bool:
-        """Return whether a user has just requested this earlier version of a name that a mirror has ended."""
+        """Return whether a user has just requested this old version of a file deleted from a mirror.
+
+        A mirror is a shared folder whose deletions are replicated. `rollback` can undo such a deletion.
+        """
         newest = self._catalog.get(record.key) if self._versions.is_leased(record) else None
         return newest is not None and self._catalog.has_ended_with_history(newest)
 
-    def _is_kept_as_own(self, record: Record) -> bool:
-        """Return whether we list a revoked node's games again, under a name from `cli/kept_games.py`."""
+    def _is_republished_by_us(self, record: Record) -> bool:
+        """Return whether these are a revoked node's games that we have published again as our own.
+
+        `revoke --keep-games-except` (`cli/kept_games.py`) publishes node A's `games.db` as our `A/games.db`,
+        or with its sequence as `A/7/games.db`. A's version stays here while ours is listed.
+        """
         if not KINDS[record.kind].has_games or self._endings.ended(record) is not Unlisted.RETIRED:
             return False
         names = (f"{record.origin}/{record.name}", f"{record.origin}/{record.sequence}/{record.name}")
         ours = (self._catalog.get(record.key._replace(origin=self._name, name=name)) for name in names)
         return any(kept is not None and not self._catalog.unlisted(kept) for kept in ours)
 
-    def _has_games_of_listed(self, record: Record) -> bool:
+    def _is_extract_of_listed(self, record: Record) -> bool:
         """Return whether a copy is an extract that has ended only because its holder was retired.
 
         Node B made an extract of the rows that were deleted from A's database, and was then retired. While
@@ -201,7 +186,11 @@ class Guard:
         return newest is not None and self._catalog.is_renamed(newest)
 
     def _describes_held_file(self, record: Record) -> bool:
-        """Return whether these are the expired sidecars of a checkpoint that is here, or still arriving."""
+        """Return whether these are the expired sidecars of a checkpoint that is here, or still arriving.
+
+        Sidecars are small files that accompany a checkpoint, published as one *bundle*. They stay with it if
+        later checkpoints made them expire (`is_counted_out`), but not if they expired by age.
+        """
         newest = self._catalog.get(record.key) if is_bundle(record) else None
         if newest is None or not self._catalog.is_counted_out(newest):
             return False
@@ -210,7 +199,11 @@ class Guard:
         return is_arriving or self._versions.visible(subject) is not None
 
     def _awaits_delivery(self, record: Record) -> bool:
-        # A folder learns of an end only after the copy has gone, so its need must not hold that up.
+        """Return whether a `deliver:` folder still needs this copy of a listed artifact.
+
+        The folder learns that an artifact has ended only once our copy is removed. If it could claim that
+        copy, each would wait for the other.
+        """
         return self._is_undelivered(record) and not self._catalog.is_unlisted(record.key)
 
     def _awaits_collector(self, record: Record) -> bool:
@@ -239,7 +232,23 @@ class Guard:
         return not self.obstacle(RemoveCopy(record, Cause.SUPERSEDED, "it is superseded"), now)
 
     def _unmet(self, removal: RemoveCopy, claims: Claim) -> Unmet | None:
-        """Return why the cause of a removal is not true."""
+        """Return why the cause of a removal is not true; None if it is true.
+
+        | cause | is true if |
+        |---|---|
+        | `SUPERSEDED` | always: a version with a successor needs a claim to stay |
+        | `EXPIRED` | the artifact has expired, and we ended it or have synced our catalog since our start |
+        | `OUTLIVED` | the file was recreated, and the old file's last version has passed the lifetime |
+        | `GC` | the version has ended, and another disk has pledged it; or it is a superseded model |
+        | `FORCED_GC` | the version has ended |
+        | `KEEP` | enough other disks have pledged the version, or its author has ended it |
+        | `SURPLUS` | as for `KEEP`, and no user or rule here wants the copy (`is_held_for_others`) |
+        | `NO_ROOM` | as for `SURPLUS`, but a retired author's version usually needs no pledges |
+        | `SOURCE_DELETED` | the version is safe elsewhere: see `_missing_for_deleted_source` |
+        | `ROTATED` | we published the version; `folders/mirror/own_copies.py` checks the other conditions |
+        | `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
+        | `UNDO_OVER` | it is the previous version of a model, or has expired (`undo.py`) |
+        """
         record, endings = removal.record, self._endings
         match removal.cause:
             case Cause.SUPERSEDED:
@@ -281,7 +290,7 @@ class Guard:
         if self._versions.is_comparison_stale(record, newest):
             return False
         if not self._inventory.holds(newest):
-            # A live database is often superseded during the comparison, by a version that has its games.
+            # A database in use is often superseded during the comparison, by a version that has its games.
             visible = self._versions.visible(newest.key)
             if visible is None or descent(newest, visible).may_lack_data:
                 return False
@@ -301,7 +310,12 @@ class Guard:
         return end_together or not self._endings.ended(held)
 
     def is_held_for_others(self, record: Record) -> bool:
-        """Return whether a copy is a backup copy, or has only stayed for games that our own user deleted."""
+        """Return whether we hold a copy only for the cluster's sake, and no user or rule here wants it.
+
+        That is so for a *backup copy*, which only makes up the number of copies. It is also so for a
+        predecessor of our own database, whose games our user has deleted, unless this node wants those games,
+        a program or job is using the version, or a pin or `versions: N` keeps it.
+        """
         if self._rules.is_backup_copy(record):
             return True
         if not KINDS[record.kind].has_games or not self._versions.is_ours(record):
@@ -318,10 +332,11 @@ class Guard:
         return self._endings.ended(record) is Unlisted.RETIRED and not is_to_keep
 
     def _missing_for_eviction(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
-        """Return what the other copies lack for us to evict ours; None if nothing.
+        """Return why the copies elsewhere are not enough for us to evict ours; None if they are.
 
-        What its author has ended needs no other copy, unless it was offloaded. Anything else needs the
-        pledges for `purpose`, and ours must not be the last lasting copy outside the author's zone.
+        A version that its author has withdrawn or let expire needs no other copy, unless it was offloaded.
+        Any other needs the pledges for `purpose`. Also, ours must not be the last lasting copy outside the
+        author's zone (a group of nodes that may fail together).
         """
         record = removal.record
         if self._endings.is_given_up(record) and not record.life.offloaded:
@@ -333,11 +348,15 @@ class Guard:
         return Unmet.LAST_OUTSIDE if self._placement.is_last_outside(record, staying) else missing
 
     def _missing_for_deleted_source(self, removal: RemoveCopy) -> Unmet | None:
-        """Return what the other copies lack for us to drop ours of a file that our user deleted, or None."""
+        """Return why we must keep our copy of a file that our user has deleted; None if we need not.
+
+        The version must be *safe*: apart from its author, a lasting node, any two nodes or the bucket have
+        it. Another disk must also have pledged it; for a finished file, such as a model, the bucket will do.
+        """
         if not self._placement.is_safe(removal.record):
             return Unmet.TOO_FEW
-        is_live = KINDS[removal.record.kind].live
-        return self._missing_pledges(Purpose.RELEASE if is_live else Purpose.DELETED_FILE, removal)
+        changes_in_place = KINDS[removal.record.kind].live
+        return self._missing_pledges(Purpose.RELEASE if changes_in_place else Purpose.DELETED_FILE, removal)
 
     def _missing_pledges(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
         """Return why the pledged copies and the bucket's are not enough for `purpose`; None if they are."""
@@ -362,7 +381,8 @@ class Guard:
         """Return whether our snapshot may be an *overlay*: only what differs from the user's live file.
 
         That saves space, but is no independent copy. So a lasting node must hold the version, and it must not
-        be pinned, pledged or leased. If we write this kind to the bucket (`uploads`), it must be there too.
+        be pinned, pledged or leased (recently requested by a program). If we write this kind to the bucket
+        (`uploads`), the version must be there too.
         """
         if self._versions.visible(record.key) != record or self.claims(record, now) & NEEDS_OWN_FILE:
             return False
@@ -392,9 +412,10 @@ class Guard:
         return is_older or record.life.offloaded or self._placement.is_irreplaceable(record)
 
     def irreplaceable(self) -> list[tuple[Record, Record]]:
-        """Return our copies whose data their listed artifact's newest record may lack, with that record.
+        """Return (our copy, the artifact's newest record) for each copy with data that the newest may lack.
 
-        Beside the newest versions, these are what would be lost with this machine.
+        We hold version 3 of a database, and version 4 has deleted some games. Copies of 4 on other nodes
+        would not save those games if this machine were lost. Unlisted and outlived versions are left out.
         """
         outdated = filter(self._placement.is_irreplaceable, self._versions.all_visible())
         pairs = ((held, self._catalog.get(held.key)) for held in (*self._versions.predecessors(), *outdated))
@@ -407,8 +428,9 @@ class Guard:
         ]
 
     def other_holders(self, record: Record) -> list[PeerId]:
-        """Return the staying members whose copies are known to stand in for ours."""
-        # A database that awaits its repair is not visible, but is no earlier version either.
+        """Return the living members on other disks, not leaving, known to have our copy's data."""
+        # A damaged database is not visible until it is repaired, so `needs_exact` mistakes it for an older
+        # version. A later version with its games can still stand in for it.
         awaits_repair = KINDS[record.kind].has_games and not self._inventory.holds(record)
         stand_ins = self._placement.stand_ins(record, self.needs_exact(record) and not awaits_repair)
         return [peer for peer, stand_in in stand_ins.items() if stand_in.is_known]

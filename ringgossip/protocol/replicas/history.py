@@ -1,27 +1,17 @@
 """List the older versions that the cluster still holds, get their signed records, and fetch one on request.
 
-This serves `versions`, `wait --version` and `rollback`. It keeps no files, and is not the manual's "history".
-That consists of `undo.py`, which protects the last step back, and `trash.py`, which keeps more within a
-budget. Here, an artifact's history is just its older versions, whatever keeps them.
+A user wants to roll `model.pth` back from version 9 to 7. To download 7, we need its `Record`: the signed
+description with its `key` (the artifact), `sequence` (the version number) and `root` (the content's hash).
+But the catalog has only the record of 9. The replica map shows which members hold 7, but only by its *entry*:
+72 bytes of key hash, sequence and root.
 
-The catalog has one record per artifact. The replica map also names the older versions that members hold,
-but only by key hash, sequence and root; a download needs the signed record. This peer remembers the records
-that its catalog replaced, and requests the others with `VersionsWanted`. The reply is an ordinary `Records`
-message, verified like any other. An older record never enters the catalog or a digest.
+So this peer caches the records that its catalog replaces, and requests the others with `VersionsWanted`, or
+from the *bucket*, the cluster's optional object storage. A peer replies with an ordinary `Records` message,
+verified like any other. An older record never enters the catalog or a digest.
 
-- Holders are queried first, then other linked peers, which may have seen the record.
-- History ends at the last withdrawal or expiry of an artifact, but not because its file was renamed.
-  If a mirror has ended the name, users can still fetch what came before, also once it is saved again.
-- Nothing happens here unless a caller requests it, so an idle peer pays only for the bounded cache.
-
-Terms:
-
-- A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
-  `sequence` the version number, and `root` the hash of the content.
-- An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
-- A *lease* keeps an older version for ten minutes after it was requested.
-- A *mirror* is a shared folder whose deletions are replicated too.
-- The *bucket* is the cluster's optional object storage.
+This runs only for a caller (`versions`, `wait --version`, `rollback`), so an idle peer pays only for the
+bounded cache. It keeps no files: the feature that the manual calls "history" is in `undo.py` and `trash.py`.
+Here, an artifact's history is just its older versions, whatever keeps them.
 """
 
 from dataclasses import dataclass, field
@@ -87,7 +77,7 @@ class History:
         self._transfer = context.transfer
         # Records of older versions per artifact, with the least recently changed artifact first.
         self._cache: dict[ArtifactKey, list[Record]] = {}
-        self._cached = 0
+        self._cached = 0  # the number of records in `_cache`
         # Sequence of the last withdrawal that we saw per artifact. Authors on older releases do not include
         # it in their later records.
         self._ended_at: dict[ArtifactKey, int] = {}
@@ -101,8 +91,8 @@ class History:
         """Return the known versions that can be downloaded, newest first, each with its living holders.
 
         The holders may include this peer and `BUCKET`. Versions from before the name was last withdrawn or
-        expired are included only with `across_ends`: a user may request them, but no rule may fall back to
-        them.
+        expired are included only with `across_ends`: a user may request them, but they must never be chosen
+        automatically in place of a newer version.
         """
         newest = self._catalog.get(key)
         ended_at = 0 if newest is None else self.ended_at(newest)
@@ -117,7 +107,7 @@ class History:
         return sorted(found, key=lambda version: -version[0].sequence)
 
     def is_outnumbered(self, record: Record) -> bool:
-        """Return whether the cluster has as many later versions as `versions` keeps."""
+        """Return whether the cluster holds N distinct later versions, for the artifact's `versions: N`."""
         key = record.key
         newest = self._catalog.get(key) or record
         entries = [entry for entry, peers in self._holders(key).items() if peers]
@@ -126,7 +116,11 @@ class History:
         return len(later) >= max(1, newest.life.versions)
 
     def sequences(self, key: ArtifactKey) -> range:
-        """Return the sequences that users can fetch: those since the user last ended the artifact."""
+        """Return the sequences that users can fetch: those since the artifact's last withdrawal or expiry.
+
+        Renaming the file does not discard its history. Nor does deleting it from a mirror (a shared folder
+        whose deletions are replicated), even if it is saved again: `life.history_from` then gives the start.
+        """
         newest = self._catalog.get(key)
         if newest is None or not self._catalog.has_history(newest):
             return range(0)
@@ -180,17 +174,18 @@ class History:
     def replaced(self, before: Record, record: Record) -> None:
         """Cache the record `before`, which the catalog has just replaced with `record`.
 
-        If the name has ended without keeping its history, or is published again after an end, drop its cached
-        records instead. A rename is no such end.
+        Drop the artifact's cached records instead if `record` withdraws the name and keeps no history, or if
+        `before` had withdrawn the name. A withdrawal that only reports a rename drops nothing.
         """
         if before.withdrawn:
             self._ended_at.pop(record.key, None)
-            if record.life.since < before.sequence and not before.life.renamed:
+            omits_withdrawal = record.life.since < before.sequence  # Its author runs an older release.
+            if omits_withdrawal and not before.life.renamed:
                 put_newest(self._ended_at, record.key, before.sequence, MAX_CACHED)
-        has_ended = record.withdrawn and not (
+        discards_history = record.withdrawn and not (
             record.life.renamed or record.life.undoable or record.life.history_from
         )
-        if has_ended or (before.withdrawn and not before.life.renamed):
+        if discards_history or (before.withdrawn and not before.life.renamed):
             self._cached -= len(self._cache.pop(record.key, ()))
         elif not before.withdrawn:
             self._remember(before)
@@ -218,9 +213,9 @@ class History:
         return stored + ([] if key in self._queries else self._query(key, _Query(), now))
 
     def is_pending(self, key: ArtifactKey, sequence: int | None = None) -> bool:
-        """Return whether a query under way may still add a version, or this one, to `available`."""
+        """Return whether a running query may still add version `sequence` (None: any) to `available`."""
         if key.hash in self._bucket.describing:
-            return True
+            return True  # We are waiting for the list of the artifact's versions in the bucket.
         if key not in self._queries:
             return False
         return sequence is None or any(version_of(entry)[0] == sequence for entry in self._missing(key))
@@ -286,11 +281,12 @@ class History:
     def fetch(self, record: Record, now: float, lease: bool = True) -> Out:
         """Download exactly this version. The caller repeats this until the version is here.
 
-        The request lapses after `_FETCH_LAPSES`. With `lease`, an older version is not dropped on arrival.
+        The request lapses after `_FETCH_LAPSES`. With `lease`, an older version is kept for ten minutes,
+        instead of being dropped on arrival.
 
         An artifact has one download at a time, and this one displaces that of the newest version. There is
-        one exception. A user requests version 3 while we hold nothing, and 5 is on its way. If 3 came first,
-        it would be stored as `name`, and lose that path to 5 moments later. So 5 comes first.
+        one exception. A user requests version 3 of `model.pth` while we hold none, and 5 is downloading. If 3
+        came first, it would be stored as `model.pth`, and lose that path moments later. So 5 comes first.
         """
         key = record.key
         newest = self._catalog.get(key)
@@ -302,8 +298,8 @@ class History:
             return []  # another caller's version comes first
         out: Out = []
         visible = self._versions.visible(key)
-        would_be_visible = visible is None or visible.sequence < record.sequence
-        if record != newest and would_be_visible:
+        would_be_our_newest = visible is None or visible.sequence < record.sequence
+        if record != newest and would_be_our_newest:
             if key not in self._fetches and self._rules.wanting(newest):
                 out += self._transfer.want(newest, now)
             coming = self._transfer.under_way(key)
@@ -328,7 +324,9 @@ class History:
         for peer in sources:
             if peer in self._membership.alive():
                 out += self._unsent.say(peer, News((record.packed,)))
-                out += self._unsent.say(peer, Offer(entry_of(record), PRIORITIES.index("high"), True, 0))
+                out += self._unsent.say(
+                    peer, Offer(entry_of(record), PRIORITIES.index("high"), asked=True, rate=0)
+                )
         return out
 
     # --- time -------------------------------------------------------------------------------------
@@ -343,7 +341,7 @@ class History:
             del self._fetches[key]
             newest = self._catalog.get(key)
             if newest is not None and self._rules.wanting(newest):
-                out.append(WantChanged(newest, True))
+                out.append(WantChanged(newest, wanted=True))
         retries = (query.retry_at for query in self._queries.values())
         self._due = min((*retries, *(until for _, until in self._fetches.values())), default=NEVER)
         return out

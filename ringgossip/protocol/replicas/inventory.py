@@ -1,23 +1,23 @@
 """The inventory: which versions this peer holds, and which of them supersede which.
 
-Uploads, downloads and the replica map share this table. A root is a content hash, so several versions, names
-or origins may have the same one.
+A `Record` describes one version: `key` names the artifact, `origin` is its author, `sequence` the version
+number, and `root` the hash of the content. `Inventory` is the table of our copies by root, which uploads,
+downloads and the replica map share. Several versions, names or authors may have the same root.
 
-The newest version of an artifact is visible. An older one is stored as `name@sequence`, and is dropped once
-no claim (`claims.py`) keeps it.
+`Versions` decides what happens to version 7 of a file when version 8 arrives. 8 becomes *visible*: it is the
+newest complete version here, and takes the file's name. 7 is stored as `name@7`, and is one of two things:
 
-Terms:
+- A *predecessor*, if 8 may lack some of its data: say, a user deleted rows (*games*) from a database.
+- Otherwise *superseded*. It is dropped once it has no *claim*, or reason to stay (`claims.py`).
 
-- A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
-  `sequence` the version number, and `root` the hash of the content.
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- A *lease* keeps an older version for ten minutes after it was requested.
-- An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
-- Any other older version is *superseded*.
-- A *claim* is a reason to keep a copy. This file finds those that follow from a version's position among the
-  others, and from its lease. The *guard* adds the rest, such as pins.
-- *History* here means the last N versions that an author requests with `versions: N` (`life.versions`). The
-  manual's "history" is something else: the *previous versions* (`Claim.UNDO`, see `undo.py`) and `trash.py`.
+This file finds the claims that follow from the order of the versions, and from requests for them:
+
+- `HISTORY`: it is among the last N versions, which its author has holders keep with `versions: N`.
+- `UNDO`: it is a *previous version*, kept so that `rollback` can undo a bad save (`undo.py`).
+- `LEASED`: it was requested in the last ten minutes.
+
+`guard.py` adds the rest, such as pins. "History" here means only `HISTORY`; the manual uses that word for
+`UNDO` and `trash.py`.
 """
 
 from collections import Counter
@@ -48,11 +48,11 @@ class Inventory:
         self.by_origin: dict[str, dict[Record, None]] = {}  # every version held; do not change it
         self._databases: dict[Record, None] = {}
         self._bytes: Counter[str] = Counter()
-        self.additions = 0  # how many versions were added; it shows that nothing has arrived
-        self.partial: dict[bytes, tuple[Record, BitSet]] = {}
+        self.additions = 0  # versions added so far; a cache compares it to notice that one has arrived
+        self.partial: dict[bytes, tuple[Record, BitSet]] = {}  # downloads: root -> (record, chunks received)
         # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
         self.elsewhere: dict[bytes, Mapping[PeerId, int]] = {}
-        # How many jobs of the bucket are reading each version. Those are neither dropped nor evicted.
+        # How many jobs (uploads to object storage, extractions) need each version, and so keep it here.
         self.retained: dict[Record, int] = {}
         # The versions that are downloaded in order to be kept as predecessors.
         self.as_predecessors: dict[Record, None] = {}
@@ -111,7 +111,7 @@ class Inventory:
         return list(self._complete.get(root, ()))
 
     def of_series(self, series: int) -> list[Record]:
-        """Return every version held that a `newest` rule or a mirror has put into this series."""
+        """Return every version held of a series: names that replace each other, like `step-1`, `step-2`."""
         return list(self._series.get(series, ()))
 
     def count(self) -> int:
@@ -142,7 +142,11 @@ class Versions:
     """The state machine that tracks each artifact's visible version and drops superseded ones."""
 
     def __init__(self, inventory: Inventory, is_pulled: Callable[[bytes], bool], store: bytes = b"") -> None:
-        """`store` identifies our own publications."""
+        """Start without any versions.
+
+        `is_pulled` returns whether a peer is downloading a root from us. `store` is the id of our data
+        folder, which the records that we publish carry.
+        """
         self._inventory = inventory
         self._store = store
         self._is_pulled = is_pulled
@@ -150,7 +154,7 @@ class Versions:
         # The other versions held, each with `PREDECESSOR`, `ONLY_ONE_LEFT` or no claim.
         self._older: dict[ArtifactKey, dict[Record, Claim]] = {}
         self._positions: dict[ArtifactKey, dict[Record, Claim]] = {}  # the cache of `_by_position`
-        self._predecessors = 0
+        self._predecessor_count = 0
         self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
         self._requested: set[Record] = set()  # leased for a program, and not only for replication
@@ -167,7 +171,7 @@ class Versions:
                 self._visible[record.key] = record
         for record in holdings:
             if self._visible[record.key] is not record:
-                self._add_older(record, record not in history, 0.0)
+                self._add_older(record, is_predecessor=record not in history, now=0.0)
 
     def visible(self, key: ArtifactKey) -> Record | None:
         """Return the newest complete version held."""
@@ -186,7 +190,7 @@ class Versions:
         return self._by_position(record.key).get(record, Claim.NONE) | self._lease_on(record)
 
     def _lease_on(self, record: Record) -> Claim:
-        # Replication leases a version only so that it is not dropped before it has become a predecessor.
+        # A program's lease always counts. Replication's only protects a version until it is a predecessor.
         is_needed = record in self._leases and (record in self._requested or not self.is_predecessor(record))
         return Claim.LEASED if is_needed else Claim.NONE
 
@@ -215,7 +219,7 @@ class Versions:
 
     def has_predecessors(self) -> bool:
         """Return whether any version is kept as a predecessor."""
-        return self._predecessors > 0
+        return self._predecessor_count > 0
 
     def predecessors(self) -> list[Record]:
         """Return the older versions that are kept because their successor may lack some of their data."""
@@ -229,7 +233,7 @@ class Versions:
         return [held for held, claim in self._older.get(key, {}).items() if claim is not Claim.PREDECESSOR]
 
     def keep_when_superseded(self, record: Record) -> None:
-        """Keep a version whatever its successor is, because some of its games were deleted since."""
+        """Make a version a predecessor when any other replaces it: some of its games were deleted since."""
         self._to_keep[record.key] = record
 
     def cancel_keeping(self, record: Record) -> None:
@@ -238,11 +242,14 @@ class Versions:
             del self._to_keep[record.key]
 
     def rely_on(self, predecessor: Record, visible: Record) -> None:
-        """Note that the visible version is being replaced, and that a predecessor has its deleted games."""
+        """Note that `visible` will not be kept, as `predecessor` has the games that its successor deletes."""
         self._relied_on[predecessor] = visible.sequence
 
     def cancel_reliance(self, visible: Record) -> None:
-        """Undo `rely_on`, because the visible version was not replaced. Earlier ones may have been."""
+        """Undo `rely_on`, because the visible version was not replaced after all.
+
+        Versions before it may have relied on the same predecessor, so the sequence is lowered, not forgotten.
+        """
         for predecessor in self.predecessors_of(visible.key):
             if self._relied_on.get(predecessor) == visible.sequence:
                 self._relied_on[predecessor] -= 1
@@ -277,15 +284,19 @@ class Versions:
     def _is_late_predecessor(self, record: Record) -> bool:
         """Return whether a version arrives after a newer one, and must still be kept as a predecessor.
 
-        The newer one may be a predecessor itself, if the visible version has been evicted.
+        It must if `expect_predecessor` announced it, or if the two are separate files of one name, as when a
+        database was recreated. A separate file that is merely leased is not kept, unless the newer one comes
+        from another data folder (`is_overtaken`).
+
+        The newer version may be a predecessor itself, if the visible version has been evicted.
         """
         newest = self._visible.get(record.key) or max(
             self.predecessors_of(record.key), key=lambda held: held.sequence, default=None
         )
         if newest is None or newest.sequence <= record.sequence:
             return False
-        was_overtaken = descent(record, newest).is_separate and record not in self._leases
-        return was_overtaken or is_overtaken(record, newest) or record in self._inventory.as_predecessors
+        is_earlier_file = descent(record, newest).is_separate and record not in self._leases
+        return is_earlier_file or is_overtaken(record, newest) or record in self._inventory.as_predecessors
 
     def retain(self, record: Record) -> None:
         """Keep a version until `release`, even if it is superseded."""
@@ -297,12 +308,12 @@ class Versions:
             self._inventory.retained[record] = jobs - 1
 
     def kept(self) -> list[Record]:
-        """Return the older versions kept as predecessors, or as history unless they are leased."""
+        """Return all predecessors, and the versions that `versions: N` keeps and that are not leased."""
         history = (record for key in self._older for record in self._history(key))
         return [*self.predecessors(), *(record for record in history if record not in self._leases)]
 
     def held(self, key: ArtifactKey) -> list[Record]:
-        """Return an artifact's retained versions, without those that only a peer's download keeps."""
+        """Return an artifact's claimed or leased versions, not those that only a peer's download keeps."""
         return [
             record for record, claims in self._by_position(key).items() if claims or record in self._leases
         ]
@@ -319,7 +330,7 @@ class Versions:
         distinct = {publication_of(visible): visible}
         for record in sorted(self._superseded(key), key=lambda record: -record.sequence):
             if record.store != self._store and record.sequence > life.since:
-                # An amendment (a pin, for example) takes the place of the version that it amends.
+                # Pinning a version, for example, signs it again with a new sequence. The two count as one.
                 distinct.setdefault(publication_of(record), record)
         return list(distinct.values())[1 : life.versions]
 
@@ -359,7 +370,8 @@ class Versions:
         abandoned = [record for record in different if record.sequence <= visible.life.went_back_from]
         before_restarts = ends_of_runs([visible, *different]) if with_runs else []
         previous = dict.fromkeys(different[:1] + abandoned[:1] + before_restarts)
-        # The history usually has it, unless a replaced author has published the same content again.
+        # `versions: N` usually keeps these already. It may not if the author's machine was replaced, and has
+        # published the same content again.
         return [record for record in previous if record not in self._history(key)]
 
     def lease(self, record: Record, now: float, *, is_requested: bool = True) -> None:
@@ -380,7 +392,7 @@ class Versions:
         """Hold and lease a version from the trash. It does not become visible, so it is not delivered."""
         if not self._inventory.holds(record):
             self._inventory.add(record)
-            self._add_older(record, False, now)
+            self._add_older(record, is_predecessor=False, now=now)
         self.lease(record, now)
 
     def is_leased(self, record: Record) -> bool:
@@ -388,7 +400,10 @@ class Versions:
         return record in self._leases
 
     def is_pulled(self, record: Record) -> bool:
-        """Return whether a job is reading a version, or a peer is downloading it and may finish."""
+        """Return whether a version must stay because a job is reading it, or a peer is downloading it.
+
+        Downloads keep at most `MAX_SUPERSEDED` versions of an artifact that have no other claim.
+        """
         if record in self._inventory.retained:
             return True
         if not self._is_pulled(record.root):
@@ -402,8 +417,8 @@ class Versions:
     def awaits_earlier(self, record: Record) -> bool:
         """Return whether this version must stay for a predecessor that is still being downloaded.
 
-        - A leased version waits for any predecessor of its artifact. It may later be reduced to the rows that
-          the next version here lacks, and those are fewer once its neighbours have arrived.
+        - A leased version waits for any predecessor of its artifact. We hold 3 and 9, and 4 is arriving. To
+          save room, 3 may be reduced to the rows that the next version here lacks, and 4 lacks fewer than 9.
         - An unclaimed version waits for one with the same content, which will share its file.
         """
         expected = self._inventory.as_predecessors
@@ -412,11 +427,14 @@ class Versions:
         return any(coming.root == record.root for coming in expected) and not self.claims_on(record)
 
     def stays(self, entry: bytes) -> Record | None:
-        """Return the exact version that an entry names, if it is held and not about to be dropped."""
+        """Return the exact version that an entry names, if it is held and not about to be dropped.
+
+        An entry names a version in messages: 32 bytes of key hash, 8 of sequence, and 32 of root.
+        """
         for record in self._inventory.with_content(entry[40:]):
             if (record.key.hash, record.sequence) == (entry[:32], int.from_bytes(entry[32:40], "big")):
-                passing = self._older.get(record.key, {}).get(record) not in (None, Claim.PREDECESSOR)
-                return None if passing and record not in self._history(record.key) else record
+                is_superseded = self._older.get(record.key, {}).get(record) not in (None, Claim.PREDECESSOR)
+                return None if is_superseded and record not in self._history(record.key) else record
         return None
 
     def keeps_visible(self, record: Record) -> bool:
@@ -461,27 +479,27 @@ class Versions:
         if record in self._inventory.as_predecessors:
             self.keep_when_superseded(record)
         if before is None:
-            self._mark(record.key, Claim.NONE, now)  # None of them is the only one left any more.
+            self._mark(record.key, Claim.NONE, now)  # The older versions lose the claim `ONLY_ONE_LEFT`.
             return None
         if before.sequence == record.sequence:
             self._inventory.remove(before)
             return before
         self._add_older(before, keep, now)
         if keep and self._superseded(record.key):
-            self._check(record.key, now)  # The new version may keep a shorter history.
+            self._schedule_check(record.key, now)  # The new version may keep a shorter history.
         return None
 
     def _add_older(self, record: Record, is_predecessor: bool, now: float) -> None:
         self._remove_older(record)
         self._older.setdefault(record.key, {})[record] = Claim.PREDECESSOR if is_predecessor else Claim.NONE
-        self._predecessors += is_predecessor
+        self._predecessor_count += is_predecessor
         if not is_predecessor:
-            self._check(record.key, now)
+            self._schedule_check(record.key, now)
 
     def _remove_older(self, record: Record) -> None:
         self._positions.pop(record.key, None)
         older = self._older.get(record.key, {})
-        self._predecessors -= older.pop(record, None) is Claim.PREDECESSOR
+        self._predecessor_count -= older.pop(record, None) is Claim.PREDECESSOR
         if not older:
             self._older.pop(record.key, None)
 
@@ -491,9 +509,9 @@ class Versions:
         for record in self._superseded(key):
             self._older[key][record] = claim
             if not claim:
-                self._check(key, now)
+                self._schedule_check(key, now)
 
-    def _check(self, key: ArtifactKey, when: float) -> None:
+    def _schedule_check(self, key: ArtifactKey, when: float) -> None:
         """Have `drop_superseded` examine an artifact, at `when` or sooner."""
         self._unsettled[key] = None
         self._check_at = min(self._check_at, when)
@@ -510,12 +528,13 @@ class Versions:
         self._remove_older(record)
         if self._visible.get(key) == record:
             del self._visible[key]
-            self._mark(key, Claim.NONE if let_go else Claim.ONLY_ONE_LEFT, 0.0)
+            self._mark(key, Claim.NONE if let_go else Claim.ONLY_ONE_LEFT, now=0.0)
 
     def drop_superseded(self, now: float, may_go: Callable[[Record, float], bool]) -> list[Record]:
         """Stop holding the versions that no claim keeps, and return them.
 
-        `may_go` is the guard's verdict. We learn when our own claims end, and poll for the others.
+        `may_go` is the guard's verdict. The end of a claim that this class tracks triggers a check. Nothing
+        reports the end of the guard's other claims, so we ask it again every `_RECHECK` seconds.
         """
         if now < self._check_at:
             return []
@@ -530,7 +549,7 @@ class Versions:
                 if may_go(record, now):
                     gone.append(record)
                 else:
-                    self._check(key, now + _RECHECK)
+                    self._schedule_check(key, now + _RECHECK)
         for record in gone:
             self.lost(record)
         return gone

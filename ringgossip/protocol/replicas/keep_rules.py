@@ -1,15 +1,17 @@
-"""Apply this node's `keep:` rules: which copies may be evicted, and what is not worth downloading.
+"""Apply this node's `keep:` rules: which copies may be evicted, and which are not worth downloading.
 
 A rule in node.yaml limits the replicas of one kind: to the `newest` N, to an age in `seconds`, or to a total
-of `bytes`. Our own and pinned artifacts are exempt. A kind's *cutoff* is the newest version that the rules
-would evict if this node downloaded all that it wants. `retention.py` carries out the evictions.
+of `bytes`. Our own and pinned artifacts are exempt. `retention.py` carries out the evictions.
+
+A node with `newest: 2` joins a cluster that has `step-1` to `step-500`. It should not download 498
+checkpoints only to evict them. So it computes the kind's *cutoff*, here `step-498`: the newest version that
+the rules would evict after all downloads. Versions up to the cutoff are treated as already evicted. One is
+downloaded only if a user requests it, if a `deliver:` folder needs it (`delivery_needs.py`), or if a peer
+offers it because it has too few copies.
 
 A version's age runs from the earlier of its publication and the time this node first saw its record. The
 first-seen time matters, and is stored, only for records of 0.1.0 and 0.2.0, which have no publication time,
 and for authors whose clock is ahead.
-
-A version that `keep:` would evict immediately is treated as already evicted: it is downloaded only if a user
-requests it, if `deliver:` needs it (`delivery_needs.py`), or if it is offered because it has too few copies.
 """
 
 from collections.abc import Iterable, Iterator
@@ -32,21 +34,22 @@ _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead
 # catalog at O(n log n).
 _STALE_SHARE: Final = 8
 
+# The sort key for eviction: Unix milliseconds, then the author's order of its names, sequence, and author.
 _Order = tuple[int, Position, int, str]
 
 
 class _Cutoff(NamedTuple):
     """The newest version of a kind that the rules evict, if any."""
 
-    order: _Order | None
+    order: _Order | None  # None: the rules evict nothing
     valid_for: int  # new records until it is recomputed
 
 
 def counts_toward_newest(record: Record) -> bool:
     """Return whether a version counts toward the N of `keep: {newest: N}`.
 
-    What only accompanies other data does not: a model's sidecar files, an empty marker such as `DONE`, or an
-    extract of a database's deleted rows.
+    Files that only accompany other data do not: a model's sidecar files, an empty marker such as `DONE`, or
+    an extract of a database's deleted rows.
     """
     return not (is_bundle(record) or is_marker(record) or is_extract(record.key))
 
@@ -66,9 +69,9 @@ class KeepRules:
         self._time = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
         # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
         self._first_seen: dict[ArtifactKey, dict[int, int]] = {}
-        self._persisted: dict[ArtifactKey, int] = {}
+        self._persisted: dict[ArtifactKey, int] = {}  # the first-seen times that are on disk; 0: none
         self._cutoffs: dict[str, _Cutoff] = {}  # by kind
-        self._skipped: dict[str, _Order] = {}  # kind -> the newest version that a cutoff kept away
+        self._skipped: dict[str, _Order] = {}  # kind -> the newest version skipped for its cutoff
 
     # --- age ----------------------------------------------------------------------------------------
 
@@ -85,9 +88,10 @@ class KeepRules:
         self._cutoffs.clear()
 
     def admitted(self, record: Record, now: float) -> None:
-        """Record when a listed record of another node was first seen."""
+        """Handle another node's new record: note when we first saw it, and count it toward a new cutoff."""
         self._time = int(1000 * self._clock.wall(now))
-        if not 0 < record.life.published_at <= self._time + _TOLERANCE:
+        has_plausible_time = 0 < record.life.published_at <= self._time + _TOLERANCE
+        if not has_plausible_time:
             held = self._placement.held_sequence(record.key)
             known = self._first_seen.get(record.key, {})
             older = {sequence: seen for sequence, seen in known.items() if sequence <= held}
@@ -97,7 +101,10 @@ class KeepRules:
             self._cutoffs[record.kind] = _Cutoff(cutoff.order, cutoff.valid_for - 1)
 
     def gone(self, record: Record) -> Out:
-        """Forget the time of a version that is no longer held."""
+        """Forget when we first saw a version that we no longer hold, unless it is the catalog's newest.
+
+        The time on disk is cleared once we have no current copy of the artifact.
+        """
         key = record.key
         if self._catalog.get(key) != record:
             self._first_seen.get(key, {}).pop(record.sequence, None)
@@ -125,8 +132,9 @@ class KeepRules:
         It begins with the time by which the author orders its checkpoints, but no later than `_born`.
         """
         born = self._born(record)
-        at = position(record)  # The author's clock may be ahead.
-        return min(born, at[0] or born), at, record.sequence, record.origin
+        author_order = position(record)
+        author_time = author_order[0]  # 0 if unknown; later than `born` if the author's clock is ahead
+        return min(born, author_time or born), author_order, record.sequence, record.origin
 
     def persist(self) -> Out:
         """Store the first-seen times of the copies that `keep:` covers, and drop those that are outdated."""
@@ -160,10 +168,10 @@ class KeepRules:
         counted.sort(key=self._order)
         total = sum(record.size for record in counted)
         found = []
-        later = sum(map(counts_toward_newest, counted))
+        newer_count = sum(map(counts_toward_newest, counted))
         for record in counted:
-            later -= counts_toward_newest(record)
-            if rule.newest is not None and later >= rule.newest:
+            newer_count -= counts_toward_newest(record)
+            if rule.newest is not None and newer_count >= rule.newest:
                 reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
             elif rule.seconds is not None and self._is_too_old(record, [rule]):
                 reason = f"this node keeps {rule.kind} for {seconds_text(rule.seconds)}"
@@ -178,14 +186,14 @@ class KeepRules:
     def skip_if_evictable(self, record: Record) -> bool:
         """Skip a version that we lack, and return True, if `keep:` would evict it as soon as it arrived.
 
-        A node with `newest: 2` joins after 500 checkpoints, and so skips 498 of them. The newest skipped
-        version is noted, so that a later scan can notice when there is room for it.
+        The newest skipped version is noted, so that `recheck_skipped` can notice when there is room for it.
         """
         rules = self._rules_of(record.kind)
         if not rules or self._is_exempt(record):
             return False
         if self._rules.settings.collects and KINDS[record.kind].has_games and not record.is_jsonl:
-            return False  # The collector must read it once; its eviction is then remembered.
+            # `collect:` must read each database once, to merge it. Its eviction is remembered after that.
+            return False
         if not self._time:
             return True  # The first scan of the catalog decides, a few seconds after the start.
         if self._is_too_old(record, rules):
@@ -216,16 +224,17 @@ class KeepRules:
         """Compute a kind's cutoff, from the versions that are here and those that we could download."""
         rules = self._rules_of(kind)
         records = list(self._catalog.records(kind))
-        coming = {record.key: record for record in self._versions.all_visible() if record.kind == kind}
-        coming |= {record.key: record for record in self._obtainable(records)}
-        # An age runs from the publication, so it says nothing about the positions below.
-        young = [record for record in coming.values() if not self._is_too_old(record, rules)]
+        expected = {record.key: record for record in self._versions.all_visible() if record.kind == kind}
+        expected |= {record.key: record for record in self._obtainable(records)}
+        # A version that is too old must not set the cutoff. Age runs from the publication, while `_order`
+        # follows the author's order, so the versions that sort before it may still be young enough to keep.
+        young = [record for record in expected.values() if not self._is_too_old(record, rules)]
         evicted_by_rule = (self.beyond(rule, young) for rule in rules)
         newest_evicted = [evicted[-1][0] for evicted in evicted_by_rule if evicted]
         return _Cutoff(max(map(self._order, newest_evicted), default=None), len(records) // _STALE_SHARE)
 
     def _obtainable(self, records: list[Record]) -> Iterator[Record]:
-        """Yield the listed records that this node takes, and that the bucket or a living member has."""
+        """Yield the valid records that this node wants, and that object storage or a living member has."""
         alive = frozenset(self._membership.alive())
         for record in records:
             if not self._rules.takes(record) or self._catalog.unlisted(record):

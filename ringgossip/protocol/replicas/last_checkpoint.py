@@ -1,21 +1,17 @@
 """Decide whether an expired checkpoint must stay, because this node has no later one yet.
 
-An author ends `step-100` once `step-200` has a copy on some node. A slow node may still lack `step-200`, and
-would be left without any checkpoint. So it keeps `step-100` (`Claim.LAST_OF_SERIES`) until then.
+`step-100.pth` and `step-200.pth` are of one *series*: checkpoints that replace each other. Their author
+expires `step-100.pth` once `step-200.pth` has a copy on some node. It does so under a `newest: N` rule, or
+because the trainer deleted the file from a *mirror*, a shared folder whose deletions are replicated. A slow
+node may still lack `step-200.pth`, and would be left without any checkpoint. So it keeps the old one
+(`Claim.LAST_OF_SERIES`) until the new one is here.
 
-The successor must be complete, by the rule that readers use (`content/saves.py`). Otherwise its small files
-would displace the old ones while its large files are still on their way, and leave the node with two halves.
+The new checkpoint must be complete. Otherwise its small files would displace the old ones while its large
+files are still downloading, and leave the node with two halves. That takes two checks:
 
-Terms:
-
-- A *series* is the checkpoints that replace each other, such as `step-100.pth` and `step-200.pth`.
-- A *save* is the files that a program wrote together, such as a model and its optimizer.
-- A *mirror* is a shared folder whose deletions are replicated too.
-- An *end* is the record (`withdrawn`) by which an author unlists a name.
-- `life.partners` names the other files of a version's save. In an end, it names the *stated successors*: the
-  files that replace the deleted one.
-- A *step* is a checkpoint folder that several machines (ranks) write. Each machine's files are its *share*.
-- A checkpoint expires *by count* if a `newest: N` rule or a mirror ends it, and not its age.
+- We have its whole *save*: the files that one program wrote together, such as a model and its optimizer. Each
+  file's record names others of its save in `life.partners`. Readers use the same rule (`content/saves.py`).
+- If several machines (ranks) write one *step folder*, such as `step-200/`, we have the files of every rank.
 """
 
 from collections.abc import Collection
@@ -39,11 +35,12 @@ class LastCheckpoints:
         self._inventory = context.inventory
         self._rules = context.rules
         self._versions = context.versions
-        self._question: object = None
-        self._answer: list[Record] = []
+        # The inputs and the result of the last search in `_replacements`.
+        self._cached_for: object = None
+        self._cached: list[Record] = []
 
     def is_last_of_series(self, record: Record) -> bool:
-        """Return whether a checkpoint that expired by count is the newest that we have of its series."""
+        """Return whether `newest: N` or a mirror has expired a replica, and nothing here replaces it yet."""
         newest = self._catalog.get(record.key)
         if not record.series or newest is None or not self._catalog.is_counted_out(newest):
             return False
@@ -56,84 +53,94 @@ class LastCheckpoints:
     def _is_replaced(self, record: Record, end: Record) -> bool:
         """Return whether we hold a complete checkpoint that replaces `record`.
 
-        `end` is the newest record of its name. If that states successors, they are tried first. Any later
-        checkpoint of the series will do too.
+        `end` is the newest record of its name, usually the withdrawal by which the author expired it. In a
+        withdrawal, `life.partners` names the *successors*: the files that replace the deleted one. Those are
+        tried first, but any later checkpoint of the series will do too.
         """
-        if end.withdrawn and end.life.partners:
+        names_successors = end.withdrawn and end.life.partners
+        if names_successors:
             replacements = self._replacements(record, end)
-            if not replacements or self._has_other_shares(record, replacements[0]):
+            if not replacements or self._has_other_ranks(record, replacements[0]):
                 return bool(replacements)
-            return bool(self._later_in_series(record, stated=()))
+            # The replacement lacks another rank's files, but a different checkpoint may be complete.
+            return bool(self._later_in_series(record, skip=()))
         if self._may_await_successors(record, end):
             return False
-        if self._later_in_series(record, stated=()):
+        if self._later_in_series(record, skip=()):
             return True
-        is_unpatterned = end.life.expired and end.series != record.series
-        return is_unpatterned and any(map(partial(_is_later_save, record), self._inventory.versions()))
+        ended_outside_series = end.life.expired and end.series != record.series  # See `_is_later_save`.
+        return ended_outside_series and any(map(partial(_is_later_save, record), self._inventory.versions()))
 
-    def _has_other_shares(self, record: Record, successor: Record) -> bool:
-        """Return whether we hold enough of the other machines' shares for `successor` to replace `record`.
+    def _has_other_ranks(self, record: Record, successor: Record) -> bool:
+        """Return whether we hold enough of the other ranks' files for `successor` to replace `record`.
 
-        We hold both ranks' files of step 100, but only rank 0's of step 200. Removing rank 0's old file would
-        leave no step that can be loaded, so the answer is False. It is True if the successor is in no step or
-        in the same one, if its step is complete here, or if the old step is incomplete anyway.
+        We hold both ranks' files of `step-100/`, but only rank 0's of `step-200/`. Removing rank 0's old file
+        would leave no checkpoint that can be loaded, so the answer is False. It is True if `successor` is in
+        no step folder or in that of `record`, if its folder is complete here, or if the old one is not.
         """
         steps = self._catalog.steps
         step = steps.of(successor)
         if (
             step is None
             or record.name.startswith(step.folder)
-            or steps.is_whole(successor, self._takes_no_more)
+            or steps.is_whole(successor, self._counts_as_present)
         ):
             return True
-        return not steps.is_whole(record, self._takes_no_more)
+        return not steps.is_whole(record, self._counts_as_present)
 
-    def _takes_no_more(self, newest: Record) -> bool:
-        """Return whether we hold a file, or will never get it: a backup node may have only some of a step."""
+    def _counts_as_present(self, newest: Record) -> bool:
+        """Return whether a file counts as present when we check that its step folder is complete.
+
+        It does if we hold it, or are not going to download it: a backup node may get only some of a folder's
+        files. A file that has expired or was withdrawn counts only if we still hold a version of it.
+        """
         if self._catalog.unlisted(newest):
             return bool(self._versions.held(newest.key))
         is_awaited = self._rules.awaits(newest) and not self._versions.is_ours(newest)
         return self._inventory.holds(newest) or not is_awaited
 
     def _replacements(self, record: Record, end: Record) -> list[Record]:
-        """Return some of the versions here that replace a name; none while their save is not whole.
+        """Return some files of a complete save here that replaces `record`; empty if there is no such save.
 
-        That visits each file of the save. Thousands of ends may name it, so the last answer is kept.
+        The successors that the withdrawal `end` names are tried first, then the rest of the series. Checking
+        a save visits all its files, and thousands of withdrawals may name it, so the last result is cached.
         """
-        stated = [self._catalog.get(end.key._replace(name=name)) for name in partners_of(end)]
-        question = (stated, record.series, record.life.published_at, self._inventory.additions)
-        if question != self._question or not all(map(self._inventory.holds, self._answer)):
-            save = self._whole(end.key).save_of(end.name)
-            versions = (file for file in save if not file.withdrawn) if save[:1] == [end] else ()
-            self._question = question
-            self._answer = list(islice(versions, len(stated))) or self._later_in_series(
-                record, partners_of(end)
+        successors = [self._catalog.get(end.key._replace(name=name)) for name in partners_of(end)]
+        inputs = (successors, record.series, record.life.published_at, self._inventory.additions)
+        if inputs != self._cached_for or not all(map(self._inventory.holds, self._cached)):
+            save = self._whole_saves(end.key).save_of(end.name)
+            # `WholeSaves` chooses a withdrawal as a name's version only once all its successors are here.
+            has_successors = save[:1] == [end]
+            versions = (file for file in save if not file.withdrawn) if has_successors else ()
+            self._cached_for = inputs
+            self._cached = list(islice(versions, len(successors))) or self._later_in_series(
+                record, skip=partners_of(end)
             )
-        return self._answer
+        return self._cached
 
-    def _later_in_series(self, record: Record, stated: Collection[str]) -> list[Record]:
-        """Return a list of one later checkpoint whose save and step are complete here, or an empty list.
+    def _later_in_series(self, record: Record, skip: Collection[str]) -> list[Record]:
+        """Return a list of one later checkpoint whose save and step folder are complete here; else empty.
 
-        The names in `stated` are skipped. We may have missed those successors, or be a backup node that gets
-        only some of the saves.
+        The author may name `step-200` as the successor while we hold only `step-300`: we missed a save, or
+        are a backup node that gets only some. `skip` has the names that the caller has already tried.
         """
         choices: dict[str, WholeSaves] = {}  # by author
         for other in self._inventory.of_series(record.series):
             if (
-                other.name not in stated
+                other.name not in skip
                 and self._succeeds(other, record)
-                and self._has_other_shares(record, other)
+                and self._has_other_ranks(record, other)
             ):
-                whole = choices.setdefault(other.origin, self._whole(other.key))
+                whole = choices.setdefault(other.origin, self._whole_saves(other.key))
                 if not other.life.partners or whole.choose(other.name):
                     return [other]
         return []
 
     def _may_await_successors(self, record: Record, end: Record) -> bool:
-        """Return whether a running download may be part of what replaces a folder that 0.6.0 has ended.
+        """Return whether we may still be downloading the checkpoint that replaces `record`'s deleted folder.
 
-        Such an end names no successors, and only says that a whole folder went. So any other file counts that
-        its author published before the end.
+        An author on release 0.6.0 names no successors in the withdrawal `end`. It only says that a whole
+        folder was deleted (`life.folder_length`). So we wait for any other file that it published before.
         """
         arriving = (other for other, _ in self._inventory.partial.values() if other.origin == record.origin)
         is_earlier = (
@@ -141,10 +148,14 @@ class LastCheckpoints:
         )
         return bool(end.life.folder_length) and any(is_earlier)
 
-    def _whole(self, like: ArtifactKey) -> WholeSaves:
+    def _whole_saves(self, like: ArtifactKey) -> WholeSaves:
         """Return a `WholeSaves` that finds complete saves among our copies of `like`'s kind and author."""
 
         def versions(name: str) -> list[Record] | None:
+            """Return a name's withdrawal, if any, and our copies, the latest first.
+
+            An empty list makes the save wait for this file. None does not: we are not going to download it.
+            """
             key = like._replace(name=name)
             newest = self._catalog.get(key)
             held = sorted(self._versions.held(key), key=lambda record: -record.sequence)
@@ -169,12 +180,13 @@ class LastCheckpoints:
             return other.sequence > record.sequence
         step = self._catalog.steps.of(other)
         if step is not None and record.name.startswith(step.folder) and other.origin != record.origin:
-            return False
+            return False  # It is another rank's file in the same step folder.
         if is_bundle(other) or is_marker_for_data(other, record) or _may_be_of_one_checkpoint(record, other):
             return False
         if is_mirrored(record) and is_thinner(other, record):
             return False
-        # What its author has published since, and still lists, replaces it whatever the files' times.
+        # A later publication by the same author replaces `record` even if its file has an older time, unless
+        # it is pinned, or has itself expired or been withdrawn.
         is_since = other.origin == record.origin and other.life.published_at > record.life.published_at
         if is_since and not other.life.pinned and not self._catalog.is_unlisted(other.key):
             return True
@@ -184,9 +196,10 @@ class LastCheckpoints:
 def _may_be_of_one_checkpoint(record: Record, other: Record) -> bool:
     """Return whether two files of a series may be parts of one checkpoint, and not old and new.
 
-    The files of two ranks are of one series and one save. But a save may also span several checkpoints: a run
-    was copied, or an evaluation added a file to each. `newest` then ends all but the last ones. So outside a
-    mirror, the two must also have the same top-level folder.
+    `step-100/rank-0.pt` and `step-100/rank-1.pt` are of one series and one save, and neither replaces the
+    other. But one save may also span `step-100/` and `step-200/`: a user copied a whole run, or an evaluation
+    added a file to each. `newest: N` then expires all but the last ones, which must be able to replace the
+    others. So outside a mirror, the two files must also have the same top-level folder.
     """
     if not record.life.partners or other.life.published_at > record.life.published_at:
         return False
@@ -196,10 +209,9 @@ def _may_be_of_one_checkpoint(record: Record, other: Record) -> bool:
 def _is_later_save(old: Record, other: Record) -> bool:
     """Return whether `other` is a later mirrored checkpoint of the same author, with all parts of `old`.
 
-    Release 0.6.0 ends a name without an evident successor in a separate series, and does not say what
-    replaces it. So any such checkpoint counts.
+    If an author on release 0.6.0 sees no obvious successor for a deleted file, it puts the withdrawal in a
+    separate series, and does not say what replaces the file. So we accept a checkpoint of any series.
     """
-    is_sibling = (
-        other.key[:2] == old.key[:2] and is_mirrored(other) and not (is_bundle(other) or is_marker(other))
-    )
+    same_kind_and_author = other.key[:2] == old.key[:2]
+    is_sibling = same_kind_and_author and is_mirrored(other) and not (is_bundle(other) or is_marker(other))
     return is_sibling and not is_thinner(other, old) and other.life.published_at > old.life.published_at

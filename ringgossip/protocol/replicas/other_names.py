@@ -1,13 +1,9 @@
-"""Find the versions under other names that may have all games of a kept predecessor.
+"""Find files under other names that may make a kept old version redundant.
 
-A rotation with numbers moves each file from `g.jsonl` to `g.jsonl.1`, then to `g.jsonl.2`, and so on. Each
-name is begun again, so a holder would keep the same games as a predecessor of every one of them.
-
-Terms:
-
-- *Games* are the rows of a SQLite database, or the lines of a JSON Lines file.
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- The *visible* version of an artifact is the newest complete one on this node.
+When a file of *games* (rows of SQLite, or lines of JSON Lines) is replaced by other content, holders keep its
+old version as a *predecessor*, so that no game is lost. But a log rotation moves `g.jsonl` to `g.jsonl.1`,
+then to `g.jsonl.2`, and so on, and thus replaces the content of every name. Without this search, a holder
+would keep the same games once for each of those names.
 """
 
 from bisect import bisect_left
@@ -20,8 +16,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 
-_MAX_COMPARED: Final = 4
-_MAX_VISITED: Final = 64
+_MAX_COMPARED: Final = 4  # files that `longer_lines` returns
+_MAX_VISITED: Final = 64  # files that it considers
 
 
 def _modified(record: Record) -> int:
@@ -65,8 +61,8 @@ class OtherNames:
     def _can_stand_in(self, other: Record, predecessor: Record) -> bool:
         """Return whether we could rely on `other` in place of the predecessor, if it has the same games.
 
-        It must be a replica of another name of the same author and kind, expire no sooner, and be going to
-        stay.
+        `other` must have the same author and kind but another name, and expire no sooner. It must also be a
+        replica that will stay: the newest version of its name here, or a predecessor published later.
         """
         is_sibling = (other.kind, other.origin) == (predecessor.kind, predecessor.origin)
         if not is_sibling or other.name == predecessor.name or not KINDS[other.kind].has_games:
@@ -75,7 +71,7 @@ class OtherNames:
             return False  # Our copy may be the user's file, which the next rotation deletes.
         if other.expires_at and not 0 < predecessor.expires_at <= other.expires_at:
             return False
-        # Of two predecessors, every holder keeps the same one.
+        # Only the later of two predecessors can replace the other, so that every holder keeps the same one.
         is_later = (
             self._versions.is_predecessor(other) and other.life.published_at > predecessor.life.published_at
         )

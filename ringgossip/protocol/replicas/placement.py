@@ -1,21 +1,22 @@
 """Find the copies of a version, compute how many are wanted, and choose peers to offer another one to.
 
-`copies.py` decides whether they are enough. A candidate's `place` is its failure domain. A "spot" is an
-ephemeral node that repair spares from holding games once a non-ephemeral ("lasting") node has them.
+A trainer publishes `step-100` under `copies: 2`. The placement rules select its *chosen* holders
+(`Rules.pullers`), which download it unasked. If copies are still missing, *repair* sends other peers an
+*offer*: an invitation to download it. This module supplies the counts and the peers; `copies.py` decides
+whether the copies are enough.
 
-Terms:
+Not all copies are equal:
 
-- A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
-  `sequence` the version number, and `root` the hash of the content.
-- An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
-- The *bucket* is the cluster's optional object storage.
-- An *offloaded* version is one whose author deleted the file and relies on the cluster to keep it.
-- A *save* is the files that a program wrote together, such as a model and its optimizer.
-- An *offer* invites a peer to download a version. The *chosen* holders (`Rules.pullers`) are those that the
-  placement rules select; they download it without one.
-- An *awaited* holder is away, but expected back, so its copy is not replaced yet.
-- A *stand-in* is another node's copy that lets us remove ours, once that node *pledges* to keep it.
+- Copies are counted by failure domain (`Candidate.place`), so nodes that share a disk count once. The
+  *bucket*, the cluster's optional object storage, counts as one more.
+- A node is either ephemeral, like a spot instance, or *lasting*.
 - A *zone* is a group of nodes that may fail together. One copy should be outside the author's.
+- A later version usually counts as a copy of an earlier one, but not if it may lack data, as when a user has
+  deleted rows (*games*) from a database.
+
+A `Record` describes one version: `key` names the artifact, `origin` is its author, `sequence` the version
+number, and `root` the hash of the content. Messages name a version by its *entry*: 72 bytes of key hash,
+sequence and root. An artifact's *visible* version is the newest complete one on this node.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -56,7 +57,7 @@ _MAX_DECLINED: Final = 10_000
 
 
 class StandIn(NamedTuple):
-    """What to ask a holder to pledge in place of our copy."""
+    """Another node's copy that lets us remove ours, once that node has pledged (promised) to keep it."""
 
     entry: bytes
     is_exact: bool  # A higher sequence alone will not do.
@@ -96,9 +97,10 @@ class Placement:
         # The bucket counts as one lasting copy.
         self.bucket = Contents(self._catalog, KeyHolders(self._membership, self._rules))
         self._declined: dict[tuple[ArtifactKey, PeerId], None] = {}  # offers for which a peer had no room
-        self._last_save = Members({}, {})
-        self.draining = False  # In a drain, an ephemeral holder is better than none.
-        # The versions for which the drain finds too few members -> whether no later version can stand in.
+        self._last_save = Members(files={}, missing={})  # the cache of `save_of`
+        # Whether we are handing our data over before a shutdown. An ephemeral holder then beats none.
+        self.draining = False
+        # The versions for which that drain finds too few members -> whether that exact version is needed.
         self.unsecured: dict[Record, bool] = {}
         # Artifacts whose newest version no live member holds (see `survivors`), each with its fallback
         # version, or None if the artifact is lost.
@@ -111,16 +113,21 @@ class Placement:
         return self.fallbacks.get(newest.key, newest)
 
     def is_lost(self, key: ArtifactKey) -> bool:
-        """Return whether no version of an artifact can be had, not even once its author is upgraded."""
-        return self.fallbacks.get(key, key) is None and not self._membership.is_running_refused(key.origin)
+        """Return whether no version of an artifact can be downloaded any more.
+
+        It is not lost if its author is running, but is refused for its old release: an upgrade restores it.
+        """
+        has_no_version = self.fallbacks.get(key, key) is None  # The default only has to differ from None.
+        return has_no_version and not self._membership.is_running_refused(key.origin)
 
     def is_of_last_whole_save(self, record: Record) -> bool:
-        """Return whether readers need an earlier version of ours, because a part of the next save was lost.
+        """Return whether readers need this older copy, because a file of the next save was lost.
 
-        A trainer overwrites `model` and `optimizer`, and vanishes when only `model` was sent. The previous
-        `model` is then the one that fits the only `optimizer` that there is.
+        A *save* is the files that a program wrote together. A trainer overwrites `model` and `optimizer`, and
+        vanishes when only `model` was sent. Only the previous `model` then fits the surviving `optimizer`.
         """
-        lost = (key.name for key in self.fallbacks if key[:2] == record.key[:2] and key != record.key)
+        kind_and_author = record.key[:2]
+        lost = (key.name for key in self.fallbacks if key[:2] == kind_and_author and key != record.key)
         if (first := next(lost, None)) is None or (later := self._in_next_save(record)) is None:
             return False
         save = self.save_of(later)
@@ -150,7 +157,7 @@ class Placement:
                 yield record
 
     def _in_next_save(self, record: Record) -> Record | None:
-        """Return the version that has replaced an earlier one here, if that was of a save."""
+        """Return the visible version that replaced `record`, if `record` was saved along with other files."""
         visible = self._versions.visible(record.key)
         return visible if visible != record and record.life.partners else None
 
@@ -180,7 +187,7 @@ class Placement:
         """
         ours = StandIn(entry_of(record), is_exact)
         if is_exact:
-            # An author holds an earlier version only until it can let go of it.
+            # The author removes its own copy of an older version as soon as it may.
             holders = self.staying([*self._replica_map.holders(record), *self._extractors(record)])
             return {holder.peer: ours for holder in holders if holder.name != record.origin}
         if not KINDS[record.kind].has_games:
@@ -188,7 +195,10 @@ class Placement:
         return self._stand_ins_for_games(record)
 
     def _extractors(self, record: Record) -> list[PeerId]:
-        """Return the peers that have a version's rows in an extract of their own and their later versions."""
+        """Return the peers that have reduced this version of a database to an extract.
+
+        An *extract* has only the rows that the peer's later versions lack, so the peer still has every row.
+        """
         extracts = self._catalog.rivals(record.kind, extract_name(record)) if record.kind == "games" else ()
         listed = (extract for extract in extracts if not self._catalog.unlisted(extract))
         return [extract.signer for extract in listed if self._replica_map.has_copy(extract.signer, extract)]
@@ -202,13 +212,14 @@ class Placement:
         extract = self._versions.visible(key)
         if extract is None or self._catalog.is_unlisted(key):
             return None
-        return extract if self._versions.is_ours(extract) else None  # A new data folder has other versions.
+        # An extract from our previous data folder complements the versions that were there, not those here.
+        return extract if self._versions.is_ours(extract) else None
 
     def _stand_ins_for_games(self, record: Record) -> dict[PeerId, StandIn]:
         """Return `stand_ins` for a file of games, whose later versions may lack some of its rows.
 
-        If a record that we know shows that a holder's version continues ours, we request a pledge of that
-        version. If we lack the record of its later version, the holder gets ours and compares the two itself.
+        We hold version 5, and a peer holds 8. If the record of 8 shows that it has all games of 5, we request
+        a pledge of 8. If we lack that record, we send the record of 5, and the peer compares the two itself.
         """
         known = (record, self._catalog.get(record.key) or record, *self._older(record.key))
         same_or_newer = (later for later in known if later.sequence >= record.sequence)
@@ -219,15 +230,16 @@ class Placement:
             sequence, root = version_of(entry)
             holders = [holder.peer for holder in self.staying(peers)]
             if root in continuing:
-                sure |= dict.fromkeys(holders, StandIn(entry, True, (record.packed,)))
+                sure |= dict.fromkeys(holders, StandIn(entry, is_exact=True, records=(record.packed,)))
             elif sequence > record.sequence and entry not in map(entry_of, known):
                 unsure |= dict.fromkeys(
-                    holders, StandIn(entry_of(record), True, (record.packed,), is_known=False)
+                    holders,
+                    StandIn(entry_of(record), is_exact=True, records=(record.packed,), is_known=False),
                 )
         return unsure | sure
 
     def incumbents(self, record: Record) -> Incumbents:
-        """Return the nodes that have this version, or that would update their copy of an earlier one."""
+        """Return (node, its highest sequence) for each holder of any version of the artifact, us included."""
         held = self._replica_map.latest_held(record.key.hash)
         if ours := self.held_sequence(record.key):
             held[self._me] = ours
@@ -270,7 +282,7 @@ class Placement:
         source = source_of(record)
         reader = None if source is None else self._rules.reader(record.signer)
         if source is None or (reader is not None and not reader.may_read(*source)):
-            return []  # They take a root only from a signer that may read it.
+            return []  # Holders reuse their content only if the rollback's signer is allowed to read it.
         return self._replica_map.rollback_sources(record)
 
     def sources(self, record: Record) -> list[PeerId]:
@@ -316,7 +328,11 @@ class Placement:
         return len(self._places(record))
 
     def awaited_copies(self, record: Record) -> int:
-        """Return the number of awaited holders that `copies` leaves out."""
+        """Return the number of awaited holders that `copies` leaves out.
+
+        An *awaited* holder is offline but expected back, as in a reboot, so its copy is not replaced yet.
+        `copies` counts it only during a grace period (`is_remembered`).
+        """
         return sum(not self._rules.is_remembered(peer) for peer in self._rules.awaited(record))
 
     def is_lasting(self, peer: PeerId) -> bool:
@@ -350,13 +366,16 @@ class Placement:
         return census.without_spots(copies, (self._name, record.origin))
 
     def is_archived(self, record: Record) -> bool:
-        """Return whether this is a games artifact that a lasting node holds; repair then skips spots."""
+        """Return whether this is a file that keeps changing, such as a database, and a lasting node holds it.
+
+        Repair then skips the *spots*: the ephemeral nodes that would hold such a file only as a backup.
+        """
         if not KINDS[record.kind].live:
             return False
         return any(map(self.is_lasting, self.living(self.holders(self.current(record) or record))))
 
     def is_spared(self, peer: PeerId, record: Record) -> bool:
-        """Return whether a member chosen to hold a version is exempt: a spot that lacks archived games."""
+        """Return whether a chosen holder need not get a copy: it is a spot without one, and `is_archived`."""
         if not self._is_spot(peer, record.kind) or not self.is_archived(record):
             return False
         return peer not in self.holders(self.current(record) or record)
@@ -384,7 +403,7 @@ class Placement:
             if candidate.reader is not None and not candidate.reader.may_read_kind(kind):
                 continue
             verdict = may_push(me, candidate, kind)
-            # A peer with a full disk counts, so that it raises the alarm; one excluded by a rule does not.
+            # A peer with a full disk counts, so its missing copy is reported. One barred by a rule does not.
             if verdict or (isinstance(verdict, No) and verdict.code == "disk"):
                 places[candidate.place] = None
         return len(places) + self.bucket.takes(kind)
@@ -441,15 +460,15 @@ class Placement:
             return False
         if record.origin == self._name:
             return True
-        there = self._membership.alive()
+        alive = self._membership.alive()
         origin = self._membership.peer_named(record.origin)
-        if record == newest and origin is not None and origin in there and self._may_hold(origin, record):
+        if record == newest and origin is not None and origin in alive and self._may_hold(origin, record):
             return False
-        others = [peer for peer in self._replica_map.confirmed(record) if peer in there and peer != self._me]
+        others = [peer for peer in self._replica_map.confirmed(record) if peer in alive and peer != self._me]
         return all(self._me < peer for peer in others)
 
     def _may_hold(self, origin: PeerId, record: Record) -> bool:
-        """Return whether an author may still have its version; not after it offloaded or deleted the file."""
+        """Return whether an author may still have its version: it says so, or we have no link to know."""
         return not self._dialing.linked(origin) or self._replica_map.has_copy(origin, record)
 
     # --- offers -----------------------------------------------------------------------------------
@@ -470,7 +489,10 @@ class Placement:
         return found
 
     def last_resort(self, record: Record) -> Candidate | None:
-        """Return the author of an offloaded version, if it would take that back as a backup copy."""
+        """Return the author of an offloaded version, if it would take that back as a backup copy.
+
+        To *offload* a version, the author deleted its file, and relied on the cluster to keep it.
+        """
         author = self._origin(record)
         if author is None or not record.life.offloaded or not self.staying([author.peer]):
             return None
@@ -479,7 +501,9 @@ class Placement:
     def offer_to_skipped(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the nodes that repair skips, because a caller waits for `copies`.
 
-        Those are the chosen spots, and the successors of awaited holders.
+        Repair skips the chosen spots (`is_archived`), and the nodes that would replace an offline holder that
+        is expected back. Only as many get an offer as the other chosen holders fall short of `copies`. Peers
+        in `tried` get none, and those that get one are added to it.
         """
         chosen = self._rules.holders_without_waiting(record)
         alive = self.living(member.peer for member in chosen if member.peer != self._me)
@@ -534,7 +558,7 @@ class Placement:
 
         Without `backup`, the peer keeps its copy like one that a user has requested there.
         """
-        offer = Offer(entry_of(record), PRIORITIES.index(priority), insist, 0, backup)
+        offer = Offer(entry_of(record), PRIORITIES.index(priority), asked=insist, rate=0, backup=backup)
         return self._unsent.say(peer, News((record.packed,))) + self._unsent.say(peer, offer)
 
     def _is_spot(self, peer: PeerId, kind: str) -> bool:

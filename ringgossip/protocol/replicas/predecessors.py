@@ -1,24 +1,17 @@
-"""Find the kept predecessors of databases (`NAME@N`) whose games are all in versions that stay here.
+"""Find and remove the kept old versions of databases whose rows are all in other versions on this node.
 
-A user deletes rows (*games*) from a database, so holders keep the version before as a *predecessor*. If the
-user puts the rows back, or an older predecessor has them too, that copy is redundant and is removed.
+A user deletes rows (*games*) from `games.db`, so holders keep the version before as a *predecessor*, such as
+`games.db@7`. If the user puts the rows back, or `games.db@3` has them too, that copy is redundant.
 
-A predecessor that stays has a witness: one game that no other version has. Later rounds look up only that
-game, and only in versions that are new, so a large database is not compared again with every version. JSON
-Lines and `files` are compared as bytes: such a predecessor goes if another version begins with it. The
-versions of the same author's other names count too (`other_names.py`).
+Each round compares the predecessors with the *visible* version (the newest complete one here), with each
+other, and with the author's files of other names (`other_names.py`). JSON Lines and the kind `files` are
+compared as bytes: such a predecessor is redundant if another version begins with it. A round only proposes
+removals. `Guard` checks each against the *claims* on the copy: the reasons to keep it, such as a pin.
 
-A file that is rotated every hour leaves thousands of predecessors. To keep the work linear, each is compared
-only with its neighbours and the oldest, and only the newest few with every new version. Earlier epochs, and
-those of JSON Lines, also go when they are older than the artifact's lifetime, which restarts with every
-version.
+If a predecessor must stay, the comparison yields a *witness*: one game that no other version has. Later
+rounds look up only that game, and only in new versions, instead of reading a large database again.
 
-Terms:
-
-- The *visible* version of an artifact is the newest complete one on this node.
-- An *epoch* is the run of versions that continue one file; recreating the file starts a new one.
-- An *offloaded* version is one whose author deleted the file and relies on the cluster to keep it.
-- A *claim* is a reason to keep a copy, such as a pin. The *guard* checks each removal against the claims.
+An *offloaded* version is never compared: its author deleted the file, and relies on the cluster to keep it.
 """
 
 from collections.abc import Generator
@@ -36,14 +29,14 @@ INTERVAL: Final = 10.0
 _REMEDY: Final = "`withdraw --up-to` on its author, and then `gc --force`, remove it"
 FORKED: Final = f"a restored or replaced machine published other content under this name; {_REMEDY}"
 _RETRY: Final = 600.0  # seconds until a comparison that failed is tried again
-_NEIGHBOURS: Final = 4  # on each side
+_NEIGHBOURS: Final = 4  # how many older, and how many newer, predecessors each one is compared with
 
 
 class Stays(NamedTuple):
     """Why a predecessor was not removed."""
 
-    reason: str
-    witness: GameId = ()  # a game that no other version has
+    reason: str  # for people; empty if `witness` is the reason
+    witness: GameId = ()  # a game that no other version has; empty if none is known
     checked: frozenset[bytes] = frozenset()  # the roots of the versions known to lack that game
     retry_at: float = 0.0
 
@@ -52,11 +45,11 @@ _OFFLOADED: Final = Stays(f"it was offloaded; {_REMEDY}")
 
 
 class _Compared(NamedTuple):
-    missing: GameId | None  # a game that the other versions lack; None: there is no result
-    problem: str
+    missing: GameId | None  # a game that the other versions lack; empty if they lack none; None: no result
+    problem: str  # why the comparison failed; empty if it did not
 
 
-_CONTAINED: Final = _Compared((), "")
+_CONTAINED: Final = _Compared(missing=(), problem="")  # The other versions have every game looked for.
 
 
 # One round over all predecessors. It yields a removal, or a comparison whose result it then receives.
@@ -71,8 +64,8 @@ class Predecessors:
         self._versions = context.versions
         self._endings = context.endings
         self._guard = guard
-        self._stays: dict[Record, Stays] = {}  # by the last comparison
-        self._claimed: dict[Record, Stays] = {}  # those that this round did not compare
+        self._stays: dict[Record, Stays] = {}  # the result of each predecessor's last comparison
+        self._claimed: dict[Record, Stays] = {}  # not compared in this round, because a claim keeps them
         self._round: _Round | None = None
         self._now = context.started_at
         self._due = context.started_at + INTERVAL
@@ -87,12 +80,13 @@ class Predecessors:
         ]
 
     def _records(self) -> list[Record]:
+        """Return the predecessors of files that change in place (`live` kinds), and the offloaded ones."""
         predecessors = self._versions.predecessors()
         return [record for record in predecessors if KINDS[record.kind].live or record.life.offloaded]
 
     def wake(self, now: float) -> Out:
         """Begin a round, or continue it after a removal."""
-        return [] if now < self._due else self.compared(None, "", now)
+        return [] if now < self._due else self.compared(missing=None, problem="", now=now)
 
     def compared(self, missing: GameId | None, problem: str, now: float) -> Out:
         """Handle the result of `CompareGames`, and take the round's next step.
@@ -120,7 +114,11 @@ class Predecessors:
         return self._due if self._round or self._versions.has_predecessors() else NEVER
 
     def _consider_all(self) -> _Round:
-        """Run one round: yield the comparisons and removals for all predecessors, one at a time."""
+        """Run one round: yield the comparisons and removals for all predecessors, one at a time.
+
+        A file that is rotated every hour leaves thousands of predecessors. To keep the work linear, each is
+        compared only with its neighbours and the oldest, and only the newest few with every new version.
+        """
         by_key: dict[ArtifactKey, list[Record]] = {}
         kept = self._records()
         self._stays = {record: self._stays[record] for record in kept if record in self._stays}
@@ -142,7 +140,13 @@ class Predecessors:
     def _consider(
         self, record: Record, siblings: list[Record], newer: int, other_names: OtherNames
     ) -> _Round:
-        """Propose the removal of `record` if it is redundant. `newer` is the number of later predecessors."""
+        """Propose the removal of a predecessor if it is redundant or outlived; otherwise note why it stays.
+
+        `siblings` are the predecessors to compare it with, and `newer` is the number of later predecessors.
+
+        A name whose file is recreated every hour never expires, as each version restarts its lifetime. So an
+        earlier file, or a predecessor of JSON Lines, is *outlived* once it is itself older than the lifetime.
+        """
         visible = self._versions.visible(record.key)
         if visible is None or not self._inventory.holds(record):
             return
@@ -156,7 +160,7 @@ class Predecessors:
         elif record.life.offloaded or record.is_folder:
             self._stays[record] = Stays(FORKED)
         elif twin := other_names.twin(record):
-            yield self._removal(record, cause, f"{twin.name} has the same games", (visible, twin))
+            yield self._removal(record, cause, f"{twin.name} has the same games", within=(visible, twin))
         else:
             others = [
                 other for other in siblings if other != record and self._guard.can_stand_in(other, record)
@@ -170,7 +174,7 @@ class Predecessors:
         Yields its removal if `visible` and `siblings` together have all its games; otherwise notes why it
         stays. A witness is looked up in each new visible version only if the predecessor `is_recent`.
         """
-        before = self._stays.get(record, Stays(""))
+        before = self._stays.get(record, Stays(reason=""))
         others = (visible, *siblings)
         watched = others if is_recent or not before.witness else siblings
         unchecked = tuple(other for other in watched if other.root not in before.checked)
@@ -180,7 +184,7 @@ class Predecessors:
         if before.witness:
             found = yield CompareGames(record, unchecked, before.witness)
         if found == _CONTAINED:  # There is no witness, or it has turned up: compare all games.
-            found = yield CompareGames(record, others, ())
+            found = yield CompareGames(record, others, witness=())
 
         if found == _CONTAINED:
             reason = "all that it holds is in another version here"
@@ -190,7 +194,7 @@ class Predecessors:
             self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)
         elif found.missing:
             checked = frozenset(other.root for other in others)
-            self._stays[record] = Stays("", found.missing, checked)
+            self._stays[record] = Stays(reason="", witness=found.missing, checked=checked)
 
     def _removal(
         self, record: Record, cause: Cause, reason: str, within: tuple[Record, ...] = ()
