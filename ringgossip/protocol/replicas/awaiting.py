@@ -1,26 +1,23 @@
-"""Absent holders that repair waits for, because a reboot is cheaper than another copy of every database.
+"""Delay the replacement of a holder that may only be rebooting.
 
-A holder that has stopped or was lost is *awaited* for `repair_after_seconds`, while the artifact is safe:
+When a holder stops or is lost, *repair* chooses another node to copy its artifacts. If the holder is back two
+minutes later, every database was copied for nothing. So an absent holder is *awaited*: repair does not
+replace it for `repair_after_seconds`, provided that running nodes have enough copies of the artifact:
 
-    living disks that have it    absent holders that are awaited
-    one                          none
-    two                          one
-    three or more                all
+    disks of running nodes that have it    absent holders that are awaited
+    one                                    none
+    two                                    one
+    three or more                          all
 
-The author's disk counts, and so does a backup copy at its usual distance. An absent author needs no
-successor, so it is no absent holder. No peer waits for a holder that is ephemeral, drained or revoked.
+The left column includes the author's disk, and slightly outdated copies of a growing file (`_AllowedLag`).
+An absent author is not awaited, because repair never replaces it. Nor is a holder that is unlikely to come
+back (`_may_return`).
+
+A node that starts during an absence has never heard which artifacts the absent member holds, and would copy
+them. So each other holder sends the new node an `AbsentHolder` message, which lists the artifacts that the
+sender and the absent member both hold.
 
 Waiting only delays the choice of a new holder. Receipts, drains and removals never consult this module.
-
-A node that starts during an absence has never heard what the absent member holds, and would take its place.
-So each other holder sends it an `AbsentHolder` with the artifacts that the two have in common.
-
-Terms:
-
-- A *backup copy* is one that a node holds only so that the cluster has enough copies.
-- A *drain* hands a node's data over to others before its machine is shut down.
-- The *usual distance* is how far a healthy backup copy of a growing file lags behind: see `_UsualDistance`.
-- *Repair* makes new copies of what has too few, on the holders that the placement rules have *chosen*.
 """
 
 from collections.abc import Collection, Hashable, Iterable
@@ -54,11 +51,12 @@ def max_awaited(living_disks: int, absent_disks: int) -> int:
 @dataclass(slots=True)
 class _Absence:
     since: float
-    reported: set[bytes] = field(default_factory=set)  # what other members say it holds; see `_short_key`
+    # The `_short_key` of each artifact that the absent member holds, according to other members.
+    reported: set[bytes] = field(default_factory=set)
 
 
 class Awaiting:
-    """The state machine that times absences, and says which absent holders keep their place."""
+    """The state machine that times absences, and says which absent holders are not to be replaced yet."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -66,21 +64,21 @@ class Awaiting:
         self._rules = context.rules
         self._replica_map = context.replica_map
         self._absences: dict[PeerId, _Absence] = {}
-        self._delayed = Survey[tuple[int, list[PeerId]]]()
-        self._distance = _UsualDistance(context.settings.routine.spread_within, context.started_at)
+        self._delayed = Survey[tuple[int, list[PeerId]]]()  # caches the result of `_count_delayed`
+        self._lag = _AllowedLag(context.settings.routine.spread_within, context.started_at)
 
     # --- queries ----------------------------------------------------------------------------------
 
     def holders(self, record: Record) -> list[PeerId]:
-        """Return the awaited holders of an artifact whose current version this is, one for each disk."""
+        """Return the awaited holders of an artifact, one for each disk. `record` is its current version."""
         if not self._absences:
             return []
-        held = dict(self._context.placement.incumbents(record))
-        due = self._distance.due(record)
-        return self._awaited(record, held, (peer for peer, sequence in held.items() if sequence >= due))
+        held = dict(self._context.placement.incumbents(record))  # holder -> the latest sequence that it has
+        oldest = self._lag.oldest_allowed(record)
+        return self._awaited(record, held, (peer for peer, sequence in held.items() if sequence >= oldest))
 
     def holders_of_earlier(self, record: Record) -> list[PeerId]:
-        """Like `holders`, for an earlier version that we hold, and for which no other can stand in."""
+        """Like `holders`, for an earlier version that we hold. Copies of other versions are ignored."""
         holders = [*self._replica_map.holders(record), self._context.me]
         return self._awaited(record, holders, holders)
 
@@ -102,16 +100,23 @@ class Awaiting:
         if not absent:
             return []
         living = set(map(self._disk_of, self._context.placement.living(up_to_date)))
-        # A rented player went ten minutes ago, and the trainer reboots now: the trainer is the better bet.
-        missed = sorted((peer for disk, peer in absent.items() if disk not in living), key=self._until)[::-1]
-        return missed[: max_awaited(len(living), len(missed))]
+        # A rented machine vanished ten minutes ago, and the trainer reboots now. If we can wait for only
+        # one, the trainer is more likely to return.
+        missing = (peer for disk, peer in absent.items() if disk not in living)
+        latest_first = sorted(missing, key=self._until)[::-1]
+        return latest_first[: max_awaited(len(living), len(latest_first))]
 
     def _disk_of(self, peer: PeerId) -> Hashable:
+        """Return a value that is equal for nodes that share a disk. An unknown peer has its own disk."""
         candidate = self._rules.candidate(peer)
         return peer if candidate is None else candidate.place
 
     def _may_return(self, peer: PeerId) -> bool:
-        """Return whether a member is absent, and nothing shows that it has left permanently."""
+        """Return whether a member is absent, and nothing shows that it has left permanently.
+
+        We do not expect it back if it is ephemeral (a spot instance), if it was drained (it handed its data
+        over so that its machine could be destroyed), or if its certificate was revoked.
+        """
         if peer in self._membership.alive():
             return False
         member = self._membership.member(peer)
@@ -121,6 +126,7 @@ class Awaiting:
         return certificate is None or self._context.catalog.ended(certificate) is None
 
     def _until(self, peer: PeerId) -> float:
+        """Return when we stop waiting for an absent member."""
         return self._absences[peer].since + self._rules.settings.repair_after_seconds
 
     # --- for people -------------------------------------------------------------------------------
@@ -187,7 +193,7 @@ class Awaiting:
     def admitted(self, record: Record, before: Record | None, now: float) -> None:
         """Note that the catalog has replaced `before` by `record`, to track how far copies may lag."""
         if before is not None and KINDS[record.kind].live:
-            self._distance.admitted(record, before, now)
+            self._lag.admitted(record, before, now)
 
     def greeted(self, peer: PeerId, now: float) -> Out:
         """Report the absences to a newly linked peer."""
@@ -207,7 +213,10 @@ class Awaiting:
         return out
 
     def _keys_in_common(self, peer: PeerId) -> list[bytes]:
-        """Return the artifacts that we and an absent member hold, and that need chosen holders."""
+        """Return the short keys of the artifacts that both we and an absent member hold, largest first.
+
+        An artifact is left out if so many nodes want it anyway that repair would choose no extra holder.
+        """
         reported, rules = self._absences[peer].reported, self._rules
         common = [
             record
@@ -220,7 +229,7 @@ class Awaiting:
         return [_short_key(record.key.hash) for record in common[:MAX_ABSENT_KEYS]]
 
     def reported(self, report: AbsentHolder, now: float) -> Out:
-        """Learn of an absence from another holder, unless we have heard the absent member ourselves."""
+        """Record another holder's report of an absence, unless we already know that member's holdings."""
         peer = PeerId(report.peer)
         if self._replica_map.knows_holdings(peer) or self._is_full(peer):
             return []
@@ -244,7 +253,7 @@ class Awaiting:
 
     def wake(self, now: float) -> Out:
         """Have new holders chosen in place of those that have not returned in time."""
-        self._distance.wake(now)
+        self._lag.wake(now)
         for peer in [peer for peer in self._absences if now >= self._until(peer)]:
             del self._absences[peer]
             self._rules.rescan(now)
@@ -252,18 +261,19 @@ class Awaiting:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return min([self._distance.period_ends_at, *map(self._until, self._absences)])
+        return min([self._lag.period_ends_at, *map(self._until, self._absences)])
 
 
 def _short_key(key_hash: bytes) -> bytes:
     return key_hash[:ABSENT_KEY_BYTES]
 
 
-class _UsualDistance:
-    """How far the copy of a growing file may be behind: the versions of this period and the one before.
+class _AllowedLag:
+    """Tracks how far the copy of a growing file may lag behind, and still be treated as up to date.
 
-    A backup holder skips versions, and we hear of its copy late. One whose disk has been full for an hour
-    lacks an hour of games, and must not count.
+    A database has a new version every few seconds. Even a healthy holder skips some, and we hear of its copy
+    late. But a holder whose disk has been full for an hour lacks an hour of rows. To tell the two apart, time
+    is divided into periods: a copy may lack the versions of this period and the one before.
     """
 
     def __init__(self, period: float, now: float) -> None:
@@ -274,17 +284,18 @@ class _UsualDistance:
         self._current: dict[ArtifactKey, int] = {}
         self._previous: dict[ArtifactKey, int] = {}
 
-    def due(self, record: Record) -> int:
-        """Return the lowest sequence that counts as a copy of this version.
+    def oldest_allowed(self, record: Record) -> int:
+        """Return the lowest sequence that is still up to date, if `record` is the current version.
 
-        A database was at version 40 when the previous period began, and is at 55 now. A copy of 40 or later
-        counts. For a finished file, such as a model, no older version does.
+        A database was at version 40 when the previous period began, and is at 55 now: the result is 40. A
+        file that does not grow (its kind is not `live`), such as a model, may not lag at all.
         """
         if not KINDS[record.kind].live:
             return record.sequence
         return min(self._previous.get(record.key, self._at_period_start(record)), record.sequence)
 
     def _at_period_start(self, record: Record) -> int:
+        """Return the artifact's sequence when this period began; 0 if that is unknown."""
         return self._current.get(record.key, 0 if self._is_first_period else record.sequence)
 
     def admitted(self, record: Record, before: Record, now: float) -> None:

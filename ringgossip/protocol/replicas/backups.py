@@ -1,26 +1,21 @@
-"""Backup copies: those that this node holds only for others, because it was chosen or offered them.
+"""Decide when this node takes a backup copy, and when it removes one.
 
-The machine's own work comes first.
+Say that `copies` is 2, but only the trainer wants a database. A second node then holds it, although nothing
+there reads it. That is a *backup copy*. A node takes one if the placement rules have *chosen* it as a holder
+(`Rules.pullers`), or if another node offers it the copy.
 
-- A backup copy is taken only if the disk stays within the limits of `disk:` afterwards.
-- A node that has just started first learns what the others hold, so that it takes nothing that has enough.
-- A first copy that has become needless, because a holder has returned, is cancelled and deleted.
-- A *surplus* copy is one for which this node is no longer chosen. The choice prefers the holders of the
-  latest versions (`policy/wanting.py`), so the most outdated copy is the one that goes.
-- When the disk passes its limits, or a wanted file does not fit, backup copies go, the largest first. Spares
-  count as free space here, because the store gives those up earlier. Copies of what has ended go before the
-  others, and also to make room for other backup copies. The predecessors of our own databases go likewise.
+The machine's own work comes first:
 
-This module only proposes removals. `retention.py` collects the pledges, and `guard.py` decides.
+- A backup copy is taken only if the disk stays within the limits of `disk:` afterwards (`ask_for_room`).
+- When the disk passes those limits, or a wanted file does not fit, backup copies are removed (`_make_room`).
+- A node that has just started first learns which copies exist already (`may_volunteer`).
+- When this node is no longer chosen, as after another holder's return, its copy is *surplus*. The copy is
+  removed, or its first download is cancelled and deleted (`_check`).
 
-Terms:
+This module only proposes removals. `retention.py` then asks other holders for *pledges*, which are promises
+to keep their copies for ten minutes, and `guard.py` decides.
 
-- A *pledge* is a holder's promise to keep its copy for ten minutes, so that another node can remove its own.
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was retired.
-- The *visible* version of an artifact is the newest complete one on this node.
-- The *chosen* holders of an artifact (`Rules.pullers`) are those that the placement rules select.
-- A *spare* is an old or partial file that the store keeps in order to build the next version cheaply.
+The *visible* version of an artifact is the newest complete one on this node.
 """
 
 from itertools import islice
@@ -44,7 +39,8 @@ _LEARNING_POLL: Final = 1.0
 _SETTLE: Final = 10.0  # seconds from a change of the holders until we check for a surplus
 _BATCH: Final = 200  # removals proposed at once
 _MAX_RELEASED: Final = 10_000
-# A surplus copy that comes back stays this long: its author may have a higher `copies` than we do.
+# If we remove a surplus copy and then receive it again, its author may have a higher `copies` than we do. To
+# avoid a loop, we do not remove it as a surplus again for this many seconds.
 _COOLDOWN: Final = 86400.0
 
 
@@ -57,13 +53,14 @@ class Backups:
         self._versions = context.versions
         self._guard = guard
         self._retention = retention
-        self._learn_at = context.started_at + context.settings.replicas.first_choice  # NEVER once we know
+        # When to check next whether all members have reported their holdings; NEVER once that wait is over.
+        self._learn_at = context.started_at + context.settings.replicas.first_choice
         self._learn_until = context.started_at + _LEARNING
         self._unmeasured = 0  # bytes stored since the last reading of the disk
         self._refused: dict[str, int] = {}  # kind -> the fewest bytes for which we had no room
         self._to_check: dict[ArtifactKey, None] = {}  # artifacts whose holders have changed
         self._check_at = NEVER
-        self._released: dict[ArtifactKey, float] = {}  # when each went as a surplus
+        self._released: dict[ArtifactKey, float] = {}  # when each was removed as a surplus
         self._stuck: list[Record] = []  # The disk needs their room, but they have too few other holders.
 
     # --- taking a copy ----------------------------------------------------------------------------
@@ -75,7 +72,8 @@ class Backups:
         have, we begin no copy of an artifact that has a holder besides its author. Otherwise `ask_for_room`
         decides.
         """
-        if self._learn_at != NEVER and self._versions.visible(record.key) is None:
+        is_learning = self._learn_at != NEVER
+        if is_learning and self._versions.visible(record.key) is None:
             holders = self._context.replica_map.latest_held(record.key.hash)
             if any(peer != record.signer for peer in holders):
                 return No("not_wanted", f"{self._context.name} is still learning which copies exist")
@@ -101,14 +99,19 @@ class Backups:
         )
 
     def is_needless(self, record: Record) -> bool:
-        """Return whether we would make a backup copy of an artifact whose holders are complete without us."""
+        """Return whether this would be a backup copy for which we are not chosen, and enough others exist.
+
+        The others include those of absent holders that are expected back (`Rules.awaited`), but not the
+        author's.
+        """
         rules, placement = self._rules, self._context.placement
         if not rules.is_backup_copy(record) or self._context.me in rules.pullers(record):
             return False
         others = placement.staying(peer for peer, _ in placement.incumbents(record) if peer != record.signer)
         copies = len({holder.place for holder in others}) + len(rules.awaited(record))
-        is_held = bool(placement.staying(placement.confirmed(record)))  # A drain may be handing it to us.
-        return is_held and copies >= max(1, rules.settings.copies_of(record.kind))
+        # Those copies may all be outdated, while a node that is shutting down hands us the latest version.
+        is_version_held = bool(placement.staying(placement.confirmed(record)))
+        return is_version_held and copies >= max(1, rules.settings.copies_of(record.kind))
 
     def _growth(self, record: Record) -> int:
         """Return how much more space the artifact takes once this version is complete."""
@@ -147,11 +150,11 @@ class Backups:
             if self._versions.visible(key) or not context.replica_map.has_any_version(peer, key.hash):
                 continue
             if (newest := context.catalog.get(key)) is not None and self.is_needless(newest):
-                self._rules.forget(key)  # Another node's repair or stop has requested it.
+                self._rules.forget(key)  # Drop the request, which came from another node's repair or stop.
                 self._rules.rescan(now)
 
     def removed(self, removal: RemoveCopy, now: float) -> None:
-        """Note when a visible version went as a surplus: if it comes back, it stays for `_COOLDOWN`."""
+        """Handle the removal of a visible version: if it was a surplus, start its `_COOLDOWN`."""
         if removal.cause is Cause.SURPLUS:
             put_newest(self._released, removal.record.key, now, _MAX_RELEASED)
 
@@ -169,20 +172,25 @@ class Backups:
     def _make_room(self, needed: int, now: float) -> Out:
         """Propose removals of backup copies until `needed` more bytes would fit within the disk's limits.
 
-        Ended artifacts go first, then the largest. Copies that are in the way but have too few other holders
-        are noted for `problems`.
+        Artifacts that have *ended* (expired, withdrawn, or of a retired author) are proposed first, then the
+        largest. Old versions of our own databases, kept only for their deleted rows, are candidates too.
+        Copies that are in the way but have too few other holders are noted for `problems`.
+
+        Files that the store keeps only to build the next version cheaply are treated as free space, because
+        the store deletes those earlier.
         """
         self._stuck = []
-        for_listed = min(self._refused.values(), default=0)  # Only what has ended makes way for that.
-        if all(self._rules.fits(kind, needed + for_listed) for kind in KINDS):
+        # Also make room for the smallest backup copy that we refused, but only by removing ended artifacts.
+        for_refused = min(self._refused.values(), default=0)
+        if all(self._rules.fits(kind, needed + for_refused) for kind in KINDS):
             return []
         held = filter(self._guard.is_held_for_others, self._context.inventory.versions())
         out: Out = []
         proposed = 0
         has_ended = self._context.catalog.is_unlisted
-        candidates = filter(self._goes_alone, held)
+        candidates = filter(self._is_removable_alone, held)
         for record in sorted(candidates, key=lambda record: (not has_ended(record.key), -record.size)):
-            room = needed + for_listed if has_ended(record.key) else needed
+            room = needed + for_refused if has_ended(record.key) else needed
             if proposed == _BATCH or self._rules.fits(record.kind, room):
                 continue
             removal = RemoveCopy(record, Cause.NO_ROOM, "this machine needs the room of its backup copies")
@@ -195,8 +203,8 @@ class Backups:
                 proposed += 1
         return out
 
-    def _goes_alone(self, record: Record) -> bool:
-        """Return whether a version can be proposed for removal now, without taking a kept one along.
+    def _is_removable_alone(self, record: Record) -> bool:
+        """Return whether a version can be removed without also dropping an older one that we keep.
 
         Under `versions: 3`, removing the newest version would also drop the two before it, with no pledges
         for those. So they are proposed first, and the newest last.
@@ -209,26 +217,32 @@ class Backups:
         return not any(other & (Claim.HISTORY | Claim.LEASED) for other in dependent)
 
     def _check(self, key: ArtifactKey, now: float) -> Out:
-        """Download an artifact if we have become one of its holders, or propose our copy as a surplus."""
+        """Start a download if we are now chosen; otherwise cancel a needless one, or propose a removal.
+
+        The placement rules prefer the holders of the latest versions (`policy/wanting.py`). So if there are
+        too many copies, the most outdated one becomes the surplus.
+        """
         newest = self._context.catalog.get(key)
         if newest is None or self._context.catalog.unlisted(newest) or not self._rules.is_backup_copy(newest):
             return []
         held = self._versions.held(key)
         if self._context.me in self._rules.pullers(newest):
-            return [WantChanged(newest, True, "")] if not held and self._rules.wants_now(newest, now) else []
+            should_start = not held and self._rules.wants_now(newest, now)
+            return [WantChanged(newest, wanted=True, code="")] if should_start else []
         if not held:
-            is_begun = self._context.transfer.wanted(key) is not None and not self._rules.is_asked(newest)
-            return [WantChanged(newest, False, "not_wanted")] if is_begun and self.is_needless(newest) else []
+            is_voluntary = self._context.transfer.wanted(key) is not None and not self._rules.is_asked(newest)
+            should_cancel = is_voluntary and self.is_needless(newest)
+            return [WantChanged(newest, wanted=False, code="not_wanted")] if should_cancel else []
         if not self._rules.settings.copies_of(key.kind):
-            return []  # No node is ever chosen, so this copy has another reason.
+            return []  # Under `copies: 0` no node is ever chosen, so we hold this copy for another reason.
         if now < self._released.get(key, -NEVER) + _COOLDOWN:
             return []
         out: Out = []
-        for record in filter(self._goes_alone, held):
+        for record in filter(self._is_removable_alone, held):
             removal = RemoveCopy(record, Cause.SURPLUS, "it has enough copies without this one")
             if not self._retention.lacks_holders(removal, now):
                 out += self._retention.release(removal, now)
-                self._to_check[key] = None  # A holder may refuse.
+                self._to_check[key] = None  # Check again later, because a holder may refuse its pledge.
         return out
 
     def problems(self) -> list[Problem]:
@@ -257,7 +271,7 @@ class Backups:
         for key in list(islice(self._to_check, _BATCH)):
             del self._to_check[key]
             out += self._check(key, now)
-        # Jitter: two nodes that always asked at the same moment would always refuse each other.
+        # Jitter: two nodes that always requested pledges at the same moment would always refuse each other.
         self._check_at = now + _SETTLE * (0.5 + self._context.rng.random()) if self._to_check else NEVER
         return out
 

@@ -1,24 +1,15 @@
 """Claims: the reasons for which this node holds a copy, and the one table of what may override them.
 
-`Guard.claims` finds the claims on a copy. A removal has a `Cause`, and goes ahead only if `OVERRIDES` lets
-that cause override each of them. So a new claim blocks every removal until a row names it, and a new cause
-removes nothing that is claimed.
+A user pins a model, and the model then expires. The pin is a *claim*: a reason to keep the copy. The expiry
+is a *cause*: a reason to remove it. A removal goes ahead only if `OVERRIDES` lets its cause override every
+claim on the copy. No row lets `Cause.EXPIRED` override `Claim.PINNED`, so this model stays. Likewise, a new
+claim blocks every removal until a row names it, and a new cause removes nothing that is claimed.
 
-The table is half of a verdict. The guard also checks that the cause is true: that the artifact has expired,
-or that enough other nodes have pledged their copies.
+`guard.py` finds the claims on a copy. It also checks that the cause is true: that the artifact has expired,
+or that enough other nodes have *pledged* their copies, which is a promise to keep them for ten minutes.
 
-Terms:
-
-- An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was retired.
-- A *pledge* is a holder's promise to keep its copy for ten minutes, so that another node can remove its own.
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- An *extract* is a small database with only the rows of a predecessor that its successor lacks.
-- An *offloaded* version is one whose author deleted the file and relies on the cluster to keep it.
-- A *series* is the checkpoints that replace each other, such as `step-100.pth` and `step-200.pth`.
-- A *mirror* is a shared folder whose deletions are replicated too.
-- A checkpoint is *set aside* when a mirror has deleted it, and this node keeps it only for `rollback`.
-- `Claim.HISTORY` covers the last N versions under `versions: N`. It is not the manual's "history", which
-  consists of `UNDO`, `SET_ASIDE` and the unclaimed versions in `trash.py`.
+An artifact is *listed* until it *ends*: it expires, is withdrawn, or its author is retired. *Games* are the
+rows of a database, or the lines of a JSON Lines file.
 """
 
 from enum import auto
@@ -36,26 +27,29 @@ class Claim(Flag):
     # Promises to a user or to another node.
     PINNED = auto()
     REVOKED_GAMES = auto()
+    # A retired node's *extract*: a small database with only the rows that were deleted from another one.
     OTHERS_GAMES = auto()
-    OFFLOADED = auto()
+    OFFLOADED = auto()  # The author deleted the file, and relies on the cluster to keep it.
     RENAMED = auto()
-    LAST_OF_SERIES = auto()
-    SIDECARS = auto()
+    LAST_OF_SERIES = auto()  # A *series* is checkpoints that replace each other: `step-100`, `step-200`.
+    SIDECARS = auto()  # small files that accompany a model
     PLEDGED = auto()
 
     # Work in progress.
     PULLED = auto()
     LEASED = auto()
     UNDELIVERED = auto()
-    UNCOLLECTED = auto()
+    UNCOLLECTED = auto()  # The *collector* merges the games of all databases into one.
     UNCOMPARED = auto()
     EARLIER_ARRIVING = auto()
 
     # The copy's position among the versions of its artifact.
-    SET_ASIDE = auto()
+    SET_ASIDE = auto()  # It was deleted from a *mirror*: a shared folder whose deletions are replicated too.
     UNDO = auto()
+    # One of the last N versions under `versions: N`. This is not the manual's "history", which consists of
+    # `UNDO`, `SET_ASIDE` and the unclaimed versions in `trash.py`.
     HISTORY = auto()
-    PREDECESSOR = auto()
+    PREDECESSOR = auto()  # an older version, such as a database from before some of its rows were deleted
     ONLY_ONE_LEFT = auto()
     NEWEST = auto()
 
@@ -96,7 +90,8 @@ _KEPT_VERSION: Final = Claim.NEWEST | Claim.HISTORY | Claim.PREDECESSOR
 _ANY_VERSION: Final = _KEPT_VERSION | Claim.UNDO | Claim.ONLY_ONE_LEFT
 
 OVERRIDES: Final = (
-    # --- The artifact has ended.
+    # --- The artifact has ended. `GC` and `FORCED_GC` are the commands `gc` and `gc --force`. `OUTLIVED` is
+    # the expiry of one earlier file of a name that is still listed.
     Row(
         (Cause.EXPIRED, Cause.GC, Cause.FORCED_GC),
         _ANY_VERSION,
@@ -139,7 +134,8 @@ OVERRIDES: Final = (
         | Claim.EARLIER_ARRIVING,
         "The disk is full, and the user wants ended data gone now, even its last copy.",
     ),
-    # --- Other nodes keep the data. `copies.py` says how many must pledge it.
+    # --- Other nodes keep the data. `copies.py` says how many must pledge it. `KEEP` is an eviction by the
+    # `keep:` limits. A copy held only for others is removed if it is `SURPLUS`, or the disk has `NO_ROOM`.
     Row(
         (Cause.KEEP, Cause.SURPLUS, Cause.NO_ROOM),
         _KEPT_VERSION | Claim.OFFLOADED,
@@ -200,7 +196,7 @@ OVERRIDES: Final = (
         "A comparison has found all its rows in other versions here, or in an extract. The collector reads "
         "those.",
     ),
-    # --- The step back is a week old, or its room is needed.
+    # --- A version that was kept for `rollback` is a week old, or its disk space is needed.
     Row(
         (Cause.UNDO_OVER,),
         Claim.UNDO | Claim.RENAMED,
@@ -213,7 +209,8 @@ OVERRIDES: Final = (
     ),
 )
 
-# An update in place and an overlay remove no version, but take away its unchanging file.
+# These claims need the version in a file of its own that does not change. So they also forbid an update in
+# place and an overlay, which remove no version but take that file away.
 NEEDS_OWN_FILE: Final = Claim.PINNED | Claim.PLEDGED | Claim.LEASED
 
 

@@ -1,30 +1,25 @@
 """Decide whether to keep the old version of a database when new rows hide that others were deleted.
 
-A program deletes its 100 oldest games and adds 100 new ones. The count has not fallen, so this *clean-up* is
-*hidden*; only the author's signed count of deletions (`deleted_between`) shows it. A rolling window does that
-in every version, so such a version still counts as continuing the one before it (`content/descent.py`), and
-is sent and applied as cheaply as any other. Just before it becomes visible, a holder decides about the
-version that it replaces:
+*Games* are the rows of a SQLite database, or the lines of a JSON Lines file. A program deletes its 100 oldest
+games and adds 100 new ones. The total has not fallen, so this *clean-up* is *hidden*; only the author's
+signed count of deletions (`deleted_between`) shows it. A rolling window does that in every version, so such a
+version is treated as continuing the one before it (`content/descent.py`), and is sent and applied as cheaply
+as any other.
+
+The download then replaces the holder's *visible* version, its newest complete one, and the 100 games would be
+lost. To save them, the holder can keep the replaced version as a *predecessor*. It may later shrink that to
+an *extract*: a small database with only the deleted games. It decides just before the replacement:
 
 | situation | the replaced version |
 |---|---|
-| a predecessor here has the deleted games | goes, so a rolling window costs one copy for each full turn |
+| a predecessor here has the deleted games | is removed, so a rolling window costs one copy per full turn |
 | there is room, or an extract will make room | stays as a predecessor |
-| a copy would stop new games, or copies pile up faster than they are extracted | goes, with a warning |
+| new games would not fit, or copies pile up faster than they are extracted | is removed, with a warning |
 | a program has written to it | is no longer the signed version: see `storage/incoming/changed_replicas.py` |
 
-The author's user deletes games to bound that very disk. So the author keeps a version only if its deleted
-games have reached no other node, only well below the disk's limits, and only until `earlier.py` has sent it.
-
-Terms:
-
-- *Games* are the rows of a SQLite database, or the lines of a JSON Lines file.
-- The *visible* version of an artifact is the newest complete one on this node.
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- An *extract* is a small database with only the rows of a predecessor that its successor lacks.
-- A *collector* is a node that merges the games of all databases into one.
-- An *overdraft* is a copy that is kept beyond the `disk:` limits, because its extract will soon replace it.
-- A *gap* is two versions between which games were added and deleted again, so that neither has them.
+On the author's own machine, the user deletes games in order to free disk space. So the author keeps a version
+only if its deleted games have reached no other node, only well below the disk's limits, and only until
+`earlier.py` has sent it.
 """
 
 from collections.abc import Callable
@@ -41,12 +36,16 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Finalise, Out, Persist
 from ringgossip.protocol.replicas.extraction import MIN_BYTES, Extraction
 
-_MAX_EXCESS: Final = 8  # see `Extraction.excess`
-_MAX_SMALL_EXCESS: Final = 64  # for databases that are too small to be extracted
-_MAX_EXTRACTED_SHARE: Final = 0.25
-_HEADROOM: Final = 0.1  # of the disk. Filled to its limit, it would stop all games at the next checkpoint.
-_MAX_OVERDRAFTS: Final = 4  # an hour; each pauses new games until its extract is made
-_NEARLY_FULL: Final = 2**29  # With more free bytes than this beside a copy, a failure was not for room.
+_MAX_EXCESS: Final = 8  # whole copies that a database's predecessors may waste; see `Extraction.excess`
+_MAX_SMALL_EXCESS: Final = 64  # the same for databases that are too small to be extracted
+_MAX_EXTRACTED_SHARE: Final = 0.25  # If a larger share of the games was deleted, an extract saves too little.
+# The share of the disk to leave unused. On a disk that is filled to its limit, the next checkpoint would stop
+# all downloads of games.
+_HEADROOM: Final = 0.1
+# An *overdraft* is a predecessor that is kept beyond the `disk:` limits, because its extract will soon
+# replace it. Downloads of new games pause until then.
+_MAX_OVERDRAFTS: Final = 4  # per database and hour
+_NEARLY_FULL: Final = 2**29  # If a copy would leave this many bytes free, it did not fail for lack of space.
 _HOUR: Final = 3_600_000  # in the milliseconds of `Life.published_at`
 _WARNING_TIME: Final = 24 * _HOUR
 _MAX_GAPS: Final = 16
@@ -54,6 +53,8 @@ _MAX_DATABASES: Final = 10_000
 
 
 class _Obstacle(NamedTuple):
+    """Why deleted games were not kept, and what the user can do. Both texts appear in the warning."""
+
     cause: str
     remedy: str
 
@@ -66,15 +67,17 @@ _OVER_QUOTA: Final = _Obstacle("another copy would exceed its quota", "raise `qu
 
 
 class _Database:
-    """What has recently happened to one database. Times are its author's."""
+    """What has recently happened to one database. Times are `Life.published_at` values, not our clock's."""
 
     def __init__(self) -> None:
         self.keeping: Record | None = None  # the version that the last decision kept
-        self.lost: Record | None = None  # the visible version, if it awaits its repair
-        self.failed_at: int | None = None  # when the store last failed to keep one
+        self.lost: Record | None = None  # a damaged visible version, until the next download replaces it
+        self.failed_at: int | None = None  # when the store last failed to keep a predecessor
         self.overdrafts: list[int] = []  # when copies went beyond the disk's limits
-        self.not_kept: tuple[Record, _Obstacle] | None = None  # the last version that cost games
-        self.gaps: list[tuple[Record, Record]] = []  # Between each pair, games came and were deleted again.
+        # The last version at which we had to give up deleted games, and why.
+        self.not_kept: tuple[Record, _Obstacle] | None = None
+        # A *gap* is two versions between which games were added and deleted again, so that neither has them.
+        self.gaps: list[tuple[Record, Record]] = []
 
 
 class CleanUps:
@@ -113,7 +116,7 @@ class CleanUps:
             database.gaps = [*database.gaps[-_MAX_GAPS:], (visible, record)]
         elif record.key in self._databases:
             database = self._databases[record.key]
-            database.gaps = [rest for gap in database.gaps for rest in _gaps_beside(record, *gap)]
+            database.gaps = [rest for gap in database.gaps for rest in _remaining_gaps(record, *gap)]
         return self._versions.finalising(record)
 
     def persisting(self, record: Record) -> Out:
@@ -133,8 +136,9 @@ class CleanUps:
         A program writes games during a network outage, and deletes them before it is over. Our snapshot is
         then their only copy. Returns the effects that queue it for being sent.
         """
+        # Every version from the sequence `deleted_since` up to `visible` has all the deleted games.
         if self._is_sent(record.key, record.life.deleted_since):
-            return []  # The holder of that version keeps them.
+            return []  # Another node has received one of those versions, and keeps the games.
         if self._versions.keeps_visible(record):
             return self._hand_over(visible)
         is_covered = self._rely_on_predecessor(visible, record)
@@ -150,13 +154,14 @@ class CleanUps:
     def consider_offer(self, offered: Record, newest: Record) -> str:
         """Return the code with which a collector declines another holder's predecessor; empty to accept it.
 
-        Also sets or clears the warning that these games were not kept for lack of room.
+        A *collector* is a node that merges the games of all databases into one. Holders of a rolling window
+        keep different versions for the same games, so most offers add nothing. A collector needs one only if
+        it missed games while it was offline, and accepts none that would take the room for new games.
 
-        Holders of a rolling window keep different versions for the same games. Only a collector that was away
-        needs those of the others, and it accepts none that would take the room for new games.
+        Also sets or clears the warning that the offered games were not kept for lack of room.
         """
         if descent(offered, newest).is_separate:
-            return ""
+            return ""  # This is no clean-up: the offer is of an earlier file with the same name.
         if not _may_add_games(offered, [*self._versions.held(offered.key), newest]):
             return "not_wanted"
         if self._is_quota_short(offered):
@@ -199,7 +204,7 @@ class CleanUps:
         return database
 
     def _rely_on_predecessor(self, visible: Record, record: Record) -> bool:
-        """Mark a predecessor that has the deleted games; return whether there is one."""
+        """Return whether a predecessor has the games deleted since `visible`; if so, mark it as needed."""
         for kept in sorted(self._versions.predecessors_of(record.key), key=lambda held: held.sequence):
             if has_deleted_games_of(kept.sequence, visible, record) and descent(kept, visible).is_same_file:
                 self._versions.rely_on(kept, visible)
@@ -243,22 +248,23 @@ class CleanUps:
     def _has_room(self, database: _Database, visible: Record, record: Record) -> bool:
         """Return whether the disk can take one more copy of this database.
 
-        A copy that needs no headroom may be an overdraft: up to four times an hour, if at most a quarter of
-        its games were deleted, and if nothing is known to prevent its extract.
+        If `_headroom` is 0, the copy may even exceed the `disk:` limits: up to four times an hour, if at most
+        a quarter of its games were deleted, and if nothing is known to prevent its extract.
         """
         disk = self._rules.disk
         has_failed = database.failed_at is not None and _is_within(_HOUR, database.failed_at, record)
         if has_failed and disk is not None and disk.free < record.size + _NEARLY_FULL:
-            return False  # Only the store knows what its reserve and its spares leave.
+            # Trust the store's recent failure over our estimate. Only the store knows how much space its
+            # reserve and its spare files leave.
+            return False
         if headroom := self._headroom(record):
             return self._rules.fits(record.kind, record.size + headroom)
         if self._rules.fits(record.kind, record.size):
             return True
         if len(database.overdrafts) >= _MAX_OVERDRAFTS:
             return False
-        return deleted_share(visible, record) <= _MAX_EXTRACTED_SHARE and self._extraction.could_extract(
-            visible
-        )
+        is_extract_small = deleted_share(visible, record) <= _MAX_EXTRACTED_SHARE
+        return is_extract_small and self._extraction.could_extract(visible)
 
     def _headroom(self, record: Record) -> int:
         """Return how many bytes must remain below the disk's limits after another copy is kept.
@@ -268,13 +274,13 @@ class CleanUps:
         """
         disk = self._rules.disk
         shares = (deleted_share(kept, record) for kept in self._versions.predecessors_of(record.key))
-        stay_whole = max(shares, default=0.0) > _MAX_EXTRACTED_SHARE
-        if disk is None or not (stay_whole or self._versions.is_ours(record)):
+        is_extract_large = max(shares, default=0.0) > _MAX_EXTRACTED_SHARE
+        if disk is None or not (is_extract_large or self._versions.is_ours(record)):
             return 0
         return int(_HEADROOM * (disk.used + disk.free))
 
     def rejected(self, record: Record) -> None:
-        """Take a decision back, because the store could not make the download visible."""
+        """Undo the decision of `finalising`, because the store could not install the download `record`."""
         visible = self._versions.visible(record.key)
         if visible is None:
             return
@@ -310,7 +316,7 @@ def _has_missed_games(visible: Record, record: Record) -> bool:
 
 
 def _may_add_games(record: Record, others: list[Record]) -> bool:
-    """Return whether a version may have games that neither the one before it nor the one after it has."""
+    """Return whether `record` may have games that its older and newer neighbours among `others` lack."""
     by_sequence = sorted(others, key=lambda other: other.sequence)
     after = next((other for other in by_sequence if other.sequence > record.sequence), None)
     if after is None or not descent(record, after).is_same_file:
@@ -323,8 +329,12 @@ def _may_add_games(record: Record, others: list[Record]) -> bool:
     )
 
 
-def _gaps_beside(arrived: Record, earlier: Record, later: Record) -> list[tuple[Record, Record]]:
-    """Return what is left of a gap once another version is here."""
+def _remaining_gaps(arrived: Record, earlier: Record, later: Record) -> list[tuple[Record, Record]]:
+    """Return the gaps that remain between `earlier` and `later`, now that the version `arrived` is here.
+
+    We missed games between versions 10 and 40, and now receive 25. Games may still be missing between 10 and
+    25, between 25 and 40, in both ranges or in neither.
+    """
     if not earlier.sequence < arrived.sequence < later.sequence:
         return [(earlier, later)]
     return [pair for pair in pairwise((earlier, arrived, later)) if _has_missed_games(*pair)]

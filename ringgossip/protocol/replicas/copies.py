@@ -1,21 +1,18 @@
-"""The copies that each purpose needs elsewhere, as one table: `NEEDS`.
+"""How many copies of a version must exist elsewhere, and on which holders, as one table: `NEEDS`.
+
+The answer depends on the `Purpose`. A node that stops for a reboot needs one copy on any other node. But
+`offload` deletes the user's file, so it needs the configured number, and only on *lasting* nodes (those not
+marked as ephemeral, as a spot instance would be) or in the *bucket* (the cluster's optional object storage).
 
 A copy is of the version itself, or of a later one that continues it (`content/descent.py`). Copies are
 counted by failure domain, so the nodes of one storage group count once.
 
-The caller supplies the evidence. Whatever gives up data counts only nodes that are alive, not leaving, and on
-another disk. A stop, a drain and the removal of a copy also wait for each holder's pledge, and `offload` for
-its hash of the file. Repair deletes nothing, so it counts leaving and recently lost holders too.
+The caller lists the copies. A caller that gives up data lists only nodes that are alive, not leaving, and on
+another disk. A stop, a drain and the removal of a copy also wait for each holder's *pledge*, its confirmation
+that it keeps the copy; `offload` waits for each holder's hash of the file. Repair deletes nothing, so it
+lists leaving and recently lost holders too.
 
 Enough copies are necessary, but not sufficient: `claims.py` lists what else keeps a copy, such as a pin.
-
-Terms:
-
-- A *lasting* node is one that is not marked as ephemeral, as a spot instance would be.
-- The *bucket* is the cluster's optional object storage.
-- A *backup copy* is one that a node holds only so that the cluster has enough copies.
-- A *pledge* is a holder's promise to keep its copy for ten minutes, so that another node can remove its own.
-- A *drain* hands a node's data over to others before its machine is shut down.
 """
 
 from collections.abc import Collection, Hashable, Iterable
@@ -29,14 +26,15 @@ class Holder(Flag):
     NONE = 0
     LASTING_AUTHOR = auto()  # The author, or a node that shares its disk.
     EPHEMERAL_AUTHOR = auto()
-    CONSUMER = auto()  # A lasting node that wants the data, such as the trainer for games.
-    LASTING = auto()  # Any other lasting node. A rented player is one, unless it is marked as ephemeral.
+    CONSUMER = auto()  # A lasting node that wants the data, as a trainer wants training data.
+    # Any other lasting node, even a rented one. It has a *backup copy*, only so that there are enough copies.
+    LASTING = auto()
     EPHEMERAL = auto()
     # The bucket, with ever stronger evidence:
     BUCKET_LISTED = auto()  # It lists the version.
     BUCKET_READABLE = auto()  # A live member has the keys to read it.
     BUCKET_AUDITED = auto()  # If this node has keys, it has just found all objects of the version.
-    BUCKET_TRUSTED = auto()  # That member is this node or an enrolled one, not merely a token node.
+    BUCKET_TRUSTED = auto()  # The member with the keys is this node or an enrolled one, not a token node.
 
 
 AUDITED_BUCKET: Final = Holder.BUCKET_AUDITED | Holder.BUCKET_TRUSTED
@@ -59,19 +57,22 @@ class Copy(NamedTuple):
 class Purpose(Enum):
     """Why copies are counted."""
 
-    STOP = auto()
-    DRAIN_OWN = auto()  # of a version that this node published
-    DRAIN_SMALL = auto()  # The same under the default `copies`, once every node that could hold it does.
-    DRAIN_HELD = auto()  # of a version that it holds for another node
-    OFFLOAD = auto()
-    EVICTION = auto()  # by `keep:`
-    SURPLUS = auto()  # A backup copy goes, because other nodes are chosen to hold it.
-    NO_ROOM = auto()  # A backup copy goes, because its machine needs the space.
-    RELEASE = auto()  # `gc` removes an ended version, or an author the snapshot of a deleted live file.
-    DELETED_FILE = auto()  # An author lets go of a finished file that the user deleted or renamed.
-    EXPIRY = auto()  # A checkpoint ends its predecessors by `newest`, or a renamed file its old name.
-    ROTATION = auto()  # A checkpoint ends those that its program has deleted from a mirror.
-    REPAIR = auto()
+    STOP = auto()  # This node shuts down, as for a reboot.
+    # A *drain* hands this node's data over to others, so that its machine may be destroyed.
+    DRAIN_OWN = auto()  # The drain of a version that this node published.
+    DRAIN_SMALL = auto()  # A drain in a cluster that is too small for the default number of `copies`.
+    DRAIN_HELD = auto()  # The drain of a version that another node published.
+    OFFLOAD = auto()  # The author deletes its file, and relies on the cluster to keep it.
+    EVICTION = auto()  # A copy is removed, because it exceeds the `keep:` limits of node.yaml.
+    SURPLUS = auto()  # A backup copy is removed, because other nodes are chosen to hold it.
+    NO_ROOM = auto()  # A backup copy is removed, because its machine needs the space.
+    # `gc` removes a version that is no longer listed, or an author its snapshot of a deleted log or database.
+    RELEASE = auto()
+    DELETED_FILE = auto()  # An author removes its copy of a finished file that the user deleted or renamed.
+    # For the next two, `step-200` needs the copies before `step-100` may expire.
+    EXPIRY = auto()  # A `newest` rule expires `step-100`. Also used before a renamed file's old name expires.
+    ROTATION = auto()  # The trainer has deleted `step-100` from a folder whose deletions are replicated.
+    REPAIR = auto()  # New copies are made of a version that has too few.
 
 
 TARGET: Final = None  # in place of a number: `copies` of node.yaml, or `--copies` of `offload`
@@ -80,7 +81,7 @@ TARGET: Final = None  # in place of a number: `copies` of node.yaml, or `--copie
 class Need(NamedTuple):
     """One row of the table: `domains` copies on `counted` holders, or a single one that is `enough_alone`."""
 
-    domains: int | None
+    domains: int | None  # a number of failure domains, or `TARGET`
     counted: Holder
     enough_alone: Holder = Holder.NONE
     keeps_durable: bool = False  # If ours is a lasting node, one of the other copies must be `DURABLE`.
@@ -91,9 +92,10 @@ NEEDS: Final = {
     Purpose.STOP: Need(1, ANY_NODE | READABLE_BUCKET),
     # The bucket alone is enough, so that the last nodes of a cluster can leave too.
     Purpose.DRAIN_OWN: Need(TARGET, ANY_NODE | AUDITED_BUCKET, enough_alone=Holder.BUCKET_TRUSTED),
-    # A player counts as lasting although it is rented, so a node that only holds a backup copy will not do.
+    # A node with a backup copy may be briefly rented without being marked as ephemeral, so it is not enough.
     Purpose.DRAIN_SMALL: Need(1, Holder.CONSUMER),
-    # An author answers for its own data. Backup copies alone must be as many as for our own.
+    # An author is responsible for its own data, so its copy is enough. Mere backup copies must be as many as
+    # for `DRAIN_OWN`.
     Purpose.DRAIN_HELD: Need(
         TARGET, ANY_NODE | AUDITED_BUCKET, enough_alone=AUTHOR | Holder.CONSUMER | Holder.BUCKET_TRUSTED
     ),
@@ -106,9 +108,9 @@ NEEDS: Final = {
     # Other backup holders may be as short of space, or rented as briefly, as we are.
     Purpose.NO_ROOM: Need(TARGET, REPLICA, enough_alone=Holder.CONSUMER, keeps_durable=True),
     Purpose.RELEASE: Need(1, ANY_NODE, keeps_durable=True),
-    # The user expects the space back. Only then can the file be fetched again, if that was a mistake.
+    # The user expects the space back. One copy is needed to fetch the file again after a mistaken deletion.
     Purpose.DELETED_FILE: Need(1, ANY_NODE | READABLE_BUCKET),
-    # The successor must survive the loss of its author, and of one spot instance.
+    # The newer checkpoint must survive the loss of its author, and of one spot instance.
     Purpose.EXPIRY: Need(2, REPLICA, enough_alone=LASTING_REPLICA | READABLE_BUCKET),
     # Each holder keeps its last checkpoint until it has a newer one, so even one spot instance will do.
     Purpose.ROTATION: Need(1, REPLICA | READABLE_BUCKET),

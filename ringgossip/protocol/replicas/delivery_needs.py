@@ -1,25 +1,19 @@
 """Decide which versions are downloaded and kept in spite of `keep:`, because `deliver:` needs them.
 
-In node.yaml, `keep:` limits this node's replicas, and `deliver:` copies or links them into a user's folder. A
-reader with `keep: {newest: 2}` joins after 500 checkpoints. It skips the *backlog*: names that the folder
-never had, and that were published before its rule first applied and before this peer started.
-`status` names what is withheld.
+In node.yaml, `keep:` limits this node's replicas, and `deliver:` copies or links them into a user's folder.
+A node with `keep: {newest: 2}` is down while five checkpoints are published. Its folder should still get all
+five. So a version that the folder lacks is *needed*: it is downloaded whatever `keep:` says, and not evicted
+until it is delivered. So are its *sidecars*, the small files that accompany a model. If it is a *pointer*, a
+file such as `latest` that names `step-200`, then that *target* is needed too.
 
-Any other version that the folder lacks is *needed*, also one that appeared while the peer was down. It is
-downloaded whatever `keep:` says, and not evicted until it is delivered. So are its sidecars and, for a
-pointer, its target. A delivered link disappears with its replica, so folders of links follow `keep:`.
+In two cases `keep:` still applies, and `status` names the versions that it withholds:
 
-Without a replica, an append costs all bytes of a file. So a growing file keeps its replica for twice its
-longest pause.
+- A node that joins after 500 checkpoints skips this *backlog*: names that the folder never had, and that were
+  published both before its `deliver:` rule first applied and before this peer started.
+- The folder gets links and not copies. A link would disappear as soon as its replica was evicted.
 
-Nothing here is stored: a driver reports each path again after a restart or a reload.
-
-Terms:
-
-- *Sidecars* are small files that accompany a model. They are published together as one *bundle*.
-- A *marker* is an empty file among models, such as `DONE`.
-- A *pointer*, such as `latest`, names another artifact: its *target*.
-- A `Slot` identifies one path of a delivery folder, and an `Entry` what was delivered there.
+Nothing here is stored. After a restart or a reload, the code that writes the folders reports each path (a
+`Slot`) to `checked` again.
 """
 
 from collections import Counter
@@ -44,7 +38,7 @@ _MAX_PAUSE: Final = 43_200.0  # seconds after which a file no longer counts as g
 
 
 class _Growth(NamedTuple):
-    """When a live file last changed, and for how many seconds from then it keeps its replica."""
+    """When a log or database last changed, and for how many seconds from then it keeps its replica."""
 
     at: float
     linger: float
@@ -58,6 +52,7 @@ class _Lack(NamedTuple):
 
 
 def _content(record: Record) -> Target:
+    """Identify a version by kind, name and content hash, as a pointer identifies its target."""
     return Target.of(record.kind, record.name, record.root.hex())
 
 
@@ -67,14 +62,14 @@ class DeliveryNeeds:
     def __init__(self, context: Context, choice: Choice) -> None:
         self._name = context.name
         self._started_at = context.started_at
-        self._linger = context.settings.replicas.pledge
+        self._min_linger = context.settings.replicas.pledge
         self._clock = context.clock
         self._flags = context.flags
         self._rules = context.rules
         self._transfer = context.transfer
         self._choice = choice
         self._lacking: dict[tuple[Folder, Slot], _Lack] = {}
-        self._needed: Counter[Target] = Counter()
+        self._needed: Counter[Target] = Counter()  # content -> how many paths need it
         self._growth: dict[ArtifactKey, _Growth] = {}
 
     def is_needed(self, record: Record) -> bool:
@@ -93,10 +88,12 @@ class DeliveryNeeds:
     def _note_growth(self, record: Record, now: float) -> None:
         """Note that a delivered log or database has changed, and set how long its replica stays from now.
 
-        A first version gets no time, as nothing shows yet that the file grows.
+        Without a replica, the next append would cost a download of the whole file. So the replica stays for
+        twice the longest pause between changes. A first version gets no time, as nothing shows yet that the
+        file grows.
         """
         last = self._growth.get(record.key, _Growth(now, 0.0))
-        linger = max(self._linger, last.linger, 2 * min(now - last.at, _MAX_PAUSE))
+        linger = max(self._min_linger, last.linger, 2 * min(now - last.at, _MAX_PAUSE))
         self._growth[record.key] = _Growth(now, linger if record.sequence > 1 else 0.0)
 
     def clear(self) -> None:
@@ -107,7 +104,7 @@ class DeliveryNeeds:
     def checked(
         self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
     ) -> Out:
-        """Note what a path holds after a driver has tried to bring it up to date; pull what it needs.
+        """Record the state of a path after an attempt to deliver to it, and download the content it needs.
 
         `has` is what was delivered there, if anything. `links` says that the folder gets links and not
         copies. `is_there` returns whether a pointer's target is present. Returns the effects that start the
@@ -117,7 +114,8 @@ class DeliveryNeeds:
         needs: tuple[Target, ...] = ()
         record = self._choice.awaited(slot, has, now)
         if record is not None:
-            # The versions of a marker differ only in their target, and one from `publish` has none.
+            # Comparing content is not enough for a *marker*, an empty file such as `DONE`. Its versions
+            # differ only in their target. One made by `publish` has no target, so check both versions.
             is_new_pointer = (
                 has is not None and bool(has.target or target_of(record)) and is_older(has, record)
             )
@@ -131,7 +129,7 @@ class DeliveryNeeds:
         return self._replace_needs(previous.needs if previous else (), needs, now)
 
     def _replace_needs(self, before: tuple[Target, ...], needs: tuple[Target, ...], now: float) -> Out:
-        """Count one path's needs instead of those that it had before, and pull the new ones."""
+        """Replace one path's needs `before` by `needs`, and start downloading those that are new."""
         self._needed.update(needs)
         self._needed.subtract(before)
         for need in before:
@@ -147,18 +145,25 @@ class DeliveryNeeds:
         """
         is_pointer = target_of(record) is not None
         if links and not is_pointer:
-            return False  # A link ends with its replica.
+            return False  # The link would disappear when `keep:` evicts the replica.
         if is_pointer and record.sequence > 1:
-            return True  # A pointer that moves is no backlog, unlike one marker per checkpoint.
+            # `latest` is rewritten at each checkpoint, and is never backlog. A `DONE` per checkpoint may be.
+            return True
         since = min(since, self._clock.wall(self._started_at))  # The stored time may be from a wrong clock.
-        return has is not None or 0 < 1000 * since <= record.life.published_at
+        is_update = has is not None
+        return is_update or 0 < 1000 * since <= record.life.published_at
 
     def _needs(self, record: Record, is_lacking: bool, is_due: bool, is_there: IsThere) -> Iterator[Target]:
-        """Yield the content that is exempt from `keep:`: of the version, its sidecars and its target."""
+        """Yield the content that is exempt from `keep:`: of the version, its sidecars and its target.
+
+        `is_lacking` says that the folder lacks the version, and `is_due` that it must get it despite `keep:`.
+        A version that is not due, but is on this node anyway, may still need its sidecars and its target.
+        """
         if is_due:
             yield _content(record)
         elif self._choice.readable(record) != record:
-            return  # `keep:` may withhold the version, and so all that belongs to it.
+            return  # The version is not here, and `keep:` may withhold it with its sidecars and target.
+        # Sidecars are published as one *bundle*. These are the newest one, and ours for this version.
         bundle, local_bundle = self._choice.sidecars(record)
         if bundle is not None:
             was_never_here = not local_bundle and not self._flags.is_evicted(bundle)
@@ -167,27 +172,29 @@ class DeliveryNeeds:
         target = target_of(record)
         if target is None or not is_lacking:
             return
-        # `keep:` limits the old markers of its own kind only; those of another kind may be thousands.
+        # A marker from the backlog gets its target only if both are of one kind, so that the same `keep:`
+        # limits the markers. Thousands of old markers of another kind could each fetch a checkpoint.
         if (is_due or target.kind == record.kind) and not is_there(target):
             yield target
 
     def _pull(self, need: Target, now: float) -> Out:
         """Start downloading the listed versions with this content, even if `keep:` has evicted them."""
         out = Out()
-        for record in filter(self.is_needed, self._choice.listed(Slot(need.kind, "", need.name))):
-            if self._is_limited(record):
+        of_any_author = Slot(need.kind, origin="", name=need.name)
+        for record in filter(self.is_needed, self._choice.listed(of_any_author)):
+            if self._has_keep_rule(record):
                 out += self._flags.forget_eviction(record.key)
             if self._rules.wants_now(record, now):
                 out += self._transfer.want(record, now)
         return out
 
-    def _is_limited(self, record: Record) -> bool:
+    def _has_keep_rule(self, record: Record) -> bool:
         return any(rule.kind == record.kind for rule in self._rules.settings.keep)
 
     def problems(self) -> list[Problem]:
         """Return one problem for all that `keep:` withholds from `deliver:`."""
         wanting = self._rules.wanting
-        lacking = (record for record, _ in self._lacking.values() if self._is_limited(record))
+        lacking = (record for record, _ in self._lacking.values() if self._has_keep_rule(record))
         withheld = (record for record in lacking if getattr(wanting(record), "code", "") == "evicted")
         names = list(dict.fromkeys(record.key.text for record in islice(withheld, _MAX_COUNTED)))
         if not names:

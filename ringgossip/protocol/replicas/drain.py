@@ -1,29 +1,23 @@
-"""The drain: get what this node holds onto nodes that stay, so that its machine may be destroyed.
+"""The drain: copy this node's data to nodes that stay, so that its machine may be destroyed.
 
-- The node first becomes *leaving*: it advertises that, and refuses all pledges. It then counts only holders
-  that answer a request for a pledge. Of two nodes that drain at once, at most one can count the other, and
-  then the other's drain covers that copy.
-- It covers the versions held at its start and our later publications, unless they have ended unpinned.
-- `copies.py` says how many copies each of them needs.
-- Few offers are in flight, so that a slow uplink carries the most endangered data first.
-- Every stop is a drain, by default a *brief* one: one copy is enough, and our own versions go first. A stop
-  has no second try, so it also waits for an expected receiver of what is unsent, and until a node that wants
-  our latest changes has them.
-- A stop has only seconds. Of very many versions that enough nodes have announced, it covers a sample, and
-  the rest only if those nodes do not confirm that sample.
+A rented machine is about to be returned, and has the only copy of its latest *games* (rows of training data).
+Its drain goes as follows:
 
-Terms:
+1. The node advertises that it is *leaving*, so that no other node relies on its copies (`set_leaving`).
+2. It lists the versions to secure: those that it holds now, and those that it publishes during the drain.
+   The drain *covers* these versions, with one `_Item` each (`_cover`; `_is_exempt` has the exceptions).
+3. It asks their other holders for a *pledge*: an answer that the holder has checked its copy, and is not
+   leaving (`_ask`). It relies only on pledged copies and on the *bucket*, the cluster's optional object
+   storage. `copies.py` says how many copies are enough. Nodes that share a disk have the same failure domain
+   (`place`), and are one copy.
+4. If a version has too few holders, the node sends *offers*, which invite peers to download it. Only a
+   *window* of versions is on offer at a time, so that a slow uplink carries the most endangered data first.
+5. When nothing is left to wait for, or the time is up, it reports the versions that still lack copies.
 
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was retired.
-- An *offloaded* version is one whose author deleted the file and relies on the cluster to keep it.
-- A node's `place` is its failure domain: nodes that share a disk have the same one.
-- The *bucket* is the cluster's optional object storage.
-- A *pledge* is a holder's answer that it has checked its copy, and is not leaving. A *question* requests one.
-- An *offer* invites a peer to download a version. The *window* is the versions that are being offered.
-- An *item* is a version that the drain covers. It is *exact* if no later version can *stand in* for it.
-- *History* here means the last N versions that an author requests with `versions: N`.
-- A *ticket* identifies one caller's request to drain.
+Every stop of the peer runs a drain too (`is_stop`), by default a *brief* one (`is_brief`): one copy is
+enough, and our own versions are sent first. A stop has only seconds, so it may check just a sample of very
+many versions (`_sample_for_stop`). It has no second try, so it also waits for a receiver that is expected to
+appear (`_awaits_receiver`), and until a node that wants our latest changes has them (`_awaits_consumer`).
 """
 
 from collections.abc import Callable, Hashable, Iterable
@@ -72,13 +66,13 @@ _WINDOW_BYTES: Final = 2 * 2**20
 _TICK: Final = 0.5  # seconds between checks of the members that we rely on, and of the handover
 _RECENT: Final = 300.0  # seconds; a node that still lacks an older version has probably evicted it
 _BATCH: Final = 1000  # artifacts counted per input
-_SAMPLE: Final = 32  # versions with the same holders
+_SAMPLE: Final = 32  # versions that a stop checks of each `_Group`
 
 
 class _Question(NamedTuple):
     """Our last request for one holder's pledge."""
 
-    entry: bytes
+    entry: bytes  # names the version to pledge: key hash, sequence and content hash
     overdue_at: float
 
 
@@ -88,14 +82,17 @@ class _Item:
 
     record: Record
     since: float  # when it began to lack copies
-    is_exact: bool  # No later version can stand in for it.
-    is_own: bool
-    copies: int = 0  # the failure domains that have confirmed it
-    expected: int = 0  # the same, with the holders whose answer is not overdue
+    # Usually a holder's later version can *stand in* for ours. An *exact* item needs copies of this very one.
+    is_exact: bool
+    is_own: bool  # This node published it.
+    copies: int = 0  # the number of failure domains that have confirmed it
+    expected: int = 0  # the same, plus the holders that still have time to answer
+    # The copies that existed before the drain made any; None until its holders are first asked.
     expected_at_first: int | None = None
     asked: dict[PeerId, _Question] = field(default_factory=dict)
-    answers: dict[PeerId, bool] = field(default_factory=dict)  # Silence counts as a refusal.
-    tried: dict[PeerId, bool] = field(default_factory=dict)  # this round's offers -> whether declined
+    answers: dict[PeerId, bool] = field(default_factory=dict)  # holder -> whether it pledged; overdue: False
+    # The peers that got an offer in this round -> whether they have declined it.
+    tried: dict[PeerId, bool] = field(default_factory=dict)
     without_room: dict[PeerId, None] = field(default_factory=dict)  # They declined for their disk or quota.
     offered_at: float = -NEVER
 
@@ -118,21 +115,22 @@ class _Run:
     """A running drain. Requests that overlap share it, and each is answered by its own deadline."""
 
     began: float
-    is_brief: bool = True  # Every request was.
-    is_stop: bool = False  # Any request was.
-    deadlines: dict[int, float] = field(default_factory=dict)  # by ticket
+    is_brief: bool = True  # whether all requests were for a brief drain
+    is_stop: bool = False  # whether any request came from a stop
+    deadlines: dict[int, float] = field(default_factory=dict)  # by *ticket*, the id of a caller's request
     awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
     items: dict[bytes, list[_Item]] = field(default_factory=dict)  # by key hash
-    recount: Deadlines = field(default_factory=Deadlines)  # by key hash
+    recount: Deadlines = field(default_factory=Deadlines)  # ("", key hash) -> when to `_count` its items
     sampled: list[_Group] = field(default_factory=list)
-    # Each of these four is a subset of the one before.
-    short: dict[_Item, None] = field(default_factory=dict)  # too few copies
-    pending: dict[_Item, None] = field(default_factory=dict)  # more are possible
-    to_offer: dict[_Item, None] = field(default_factory=dict)  # the present holders are too few for that
-    window: dict[_Item, None] = field(default_factory=dict)  # being offered
-    bare_left: bool = False  # whether a version with no other copy is waiting for the window
-    relied_on: dict[PeerId, None] = field(default_factory=dict)
-    copied: set[Record] = field(default_factory=set)
+    # Each of these four is a subset of the one before, except that `_awaits_consumer` makes an item with
+    # enough copies `pending`.
+    short: dict[_Item, None] = field(default_factory=dict)  # They have too few confirmed copies.
+    pending: dict[_Item, None] = field(default_factory=dict)  # They can get more, so the drain waits.
+    to_offer: dict[_Item, None] = field(default_factory=dict)  # They need new holders, not only pledges.
+    window: dict[_Item, None] = field(default_factory=dict)  # They are being offered.
+    sole_copy_waits: bool = False  # whether a version with no other copy did not fit into the window
+    relied_on: dict[PeerId, None] = field(default_factory=dict)  # the members whose pledges we have counted
+    copied: set[Record] = field(default_factory=set)  # the versions that gained a copy, for the report
     # Grouped by what one message has in common: the holder, `exact`, and whether it carries records.
     questions: dict[tuple[PeerId, bool, bool], list[StandIn]] = field(default_factory=dict)
     tick_at: float = -NEVER
@@ -163,7 +161,7 @@ class Drain:
         self._repair = repair
         self._unsent = unsent
         self._is_uploading = is_uploading  # to the bucket; a drain waits for that too
-        self._handover = Handover(context)
+        self._handover = Handover(context)  # passes on our copy if it is the last outside its author's zone
         self._run: _Run | None = None
         self._stays_at = NEVER  # when this node is no longer leaving
 
@@ -174,8 +172,8 @@ class Drain:
     ) -> Out:
         """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`.
 
-        Call `set_leaving` first. With `awaits_more` the drain is not done before this is called again for the
-        ticket, without it.
+        Call `set_leaving` first. A caller that still has files to publish passes `awaits_more`, which keeps
+        the drain open. After publishing, it calls again with the same `ticket` and `awaits_more=False`.
         """
         self._placement.draining = True
         run = self._run = self._run or _Run(now)
@@ -183,8 +181,8 @@ class Drain:
             run.is_brief &= is_brief
             run.is_stop |= is_stop
             held = sorted(self._context.inventory.versions(), key=lambda one: not self._is_own(one))
-            if is_stop and rest_after(len(held)):
-                held = self._without_announced(run, held)
+            if is_stop and rest_after(len(held)):  # `rest_after` is 0 unless there are very many.
+                held = self._sample_for_stop(run, held)
             for key in dict.fromkeys(record.key for record in held):
                 self._cover(run, key, now)
         run.deadlines[ticket] = now + seconds
@@ -230,7 +228,8 @@ class Drain:
                 self._handover.refused(item.record.key, peer)
                 if code in ("disk", "quota"):
                     item.without_room[peer] = None
-                if item.tried.get(peer) is False and item in run.window:
+                is_first_refusal = item.tried.get(peer) is False
+                if is_first_refusal and item in run.window:
                     item.tried[peer] = True
                     out += self._offer(item)
             elif peer in item.tried and peer not in item.asked and self._is_earlier(item):
@@ -239,7 +238,13 @@ class Drain:
         return out
 
     def set_leaving(self, is_leaving: bool, now: float, *, will_return: bool = False) -> Out:
-        """Begin or cease to be leaving, and advertise it. With `will_return`, repair waits for us."""
+        """Set whether this node is leaving, and advertise it.
+
+        A leaving node refuses all pledges. So if A and B drain at once, they cannot both rely on each other.
+        If B pledged a copy to A before it began to leave, B's own drain covers that copy.
+
+        With `will_return`, as for a reboot, the other nodes wait a while before they replace our copies.
+        """
         rules, before = self._rules, self._rules.facts()
         rules.is_leaving, self._stays_at = is_leaving, NEVER
         rules.is_drained = is_leaving and (rules.is_drained or not will_return)
@@ -253,12 +258,13 @@ class Drain:
 
     # --- what is covered --------------------------------------------------------------------------
 
-    def _without_announced(self, run: _Run, held: list[Record]) -> list[Record]:
+    def _sample_for_stop(self, run: _Run, held: list[Record]) -> list[Record]:
         """Return the versions that a stop covers, our latest first.
 
-        Asking the trainer to pledge each of 200,000 old files would use up the time for the last games. A
-        version is left out if enough linked members that stay have announced exactly that version, and a
-        sample of the others that they hold is covered. `run.sampled` keeps what is left out.
+        Asking the trainer to pledge each of 200,000 old files would use up the time for the last games. So
+        versions are grouped by the members that have announced a copy of them. If enough of a group's holders
+        are connected and not leaving, only `_SAMPLE` of its versions are returned. `run.sampled` keeps the
+        rest, for `_cover_unconfirmed`.
         """
         covered = []
         run.sampled = []
@@ -274,7 +280,7 @@ class Drain:
         return sorted(covered, key=lambda record: not self._is_own(record))
 
     def _by_copies(self, run: _Run, held: list[Record]) -> list[tuple[tuple[PeerId, ...], list[Record]]]:
-        """Group the versions whose announced copies count alike; return (holders, versions) for each."""
+        """Group versions that have the same holders and need the same copies; return (holders, versions)."""
         context, placement = self._context, self._placement
         staying = cache(placement.staying)
         groups: dict[tuple[tuple[PeerId, ...], Hashable], list[Record]] = {}
@@ -300,16 +306,16 @@ class Drain:
     def _cover_unconfirmed(self, run: _Run, now: float) -> None:
         """Cover the rest of each group whose holders have failed to confirm its sample.
 
-        The trainer has just died, or is stopping too. Another node then takes the sample, which makes none
-        of the other versions safe.
+        The trainer has announced 200,000 files, but has just died or is stopping too. The drain copies the
+        sample to another node. That does nothing for the other files, so each now needs its own item.
         """
         has_time = now < min(run.deadlines.values())
         groups, run.sampled = run.sampled, []
         for group in groups:
             items = [item for record in group.sample for item in run.items[record.key.hash]]
-            is_open = has_time and any(item in run.pending and item.awaits_answer for item in items)
+            may_yet_confirm = has_time and any(item in run.pending and item.awaits_answer for item in items)
             confirming = (peer for peer in group.holders if _has_confirmed(peer, items))
-            if is_open or self._would_suffice(run, group.rest[0], confirming):
+            if may_yet_confirm or self._would_suffice(run, group.rest[0], confirming):
                 run.sampled.append(group)
             else:
                 for record in group.rest:
@@ -332,12 +338,21 @@ class Drain:
         self.changed(key.hash, now)
 
     def _is_kept_exactly(self, record: Record, claims: Claim) -> bool:
-        """Return whether we keep an older version for which no later one can stand in."""
+        """Return whether we keep an older version for which no later one can stand in.
+
+        `claims` are our reasons to keep it. These versions qualify:
+
+        - A *predecessor*: later versions may lack some of its data, such as deleted rows.
+        - A model's *history*: the last N versions, which its author asks to keep with `versions: N`.
+        - A file of the *last whole save*. A trainer overwrites `model` and `optimizer`, and vanishes when
+          only `model` was sent. Only the previous `model` fits the surviving `optimizer`.
+        """
         if Claim.PREDECESSOR in claims:
             return True
         if KINDS[record.kind].live:
-            return False  # Its successor has all its data.
-        # A leased version may have been history, until `keep:` evicted the newest one.
+            return False  # The file grows, so the next version has all its data.
+        # When `keep:` evicts the newest version, older ones lose `Claim.HISTORY`. One that is still here
+        # because a program has just requested it (a lease) may have been part of that history.
         is_orphan = Claim.LEASED in claims and self._context.versions.visible(record.key) is None
         is_last_whole = Claim.UNDO in claims and self._placement.is_of_last_whole_save(record)
         return is_orphan or Claim.HISTORY in claims or is_last_whole
@@ -351,7 +366,8 @@ class Drain:
     def _is_exempt(self, record: Record) -> bool:
         """Return whether the drain may leave a version behind: it has ended, or needs no copies.
 
-        Another node's ended version is not exempt if the user has pinned it here.
+        A version has *ended* once it has expired, was withdrawn, or its author was retired. Another node's
+        ended version is not exempt if the user has pinned it here.
         """
         newest = self._context.catalog.get(record.key)
         if newest is None:
@@ -401,11 +417,11 @@ class Drain:
         return item.is_exact and item.record != self._context.catalog.get(item.record.key)
 
     def _is_earlier_reference(self, item: _Item) -> bool:
-        """Return whether an item is the history of a pointer or shard index, which holders keep unasked.
+        """Return whether an item is an old version of a file that only names other files.
 
-        It is handed over where possible, but fails no drain: it only names data that has items of its own.
-
-        A pointer is a file such as `latest` that names a checkpoint; a shard index lists the files of one.
+        Examples are `latest`, which names a checkpoint, and a shard index, which lists the files of one.
+        Holders keep their old versions even without `versions: N`. The drain copies those where possible, but
+        does not report them as lacking copies: the data that they name has items of its own.
         """
         claims = self._context.versions.claims_on(item.record)
         if Claim.HISTORY not in claims or Claim.PREDECESSOR in claims or is_replicated(item.record):
@@ -436,7 +452,11 @@ class Drain:
         return are_enough(self._purpose(run, item.record), copies, target=target)
 
     def _is_superseded(self, record: Record) -> bool:
-        """Return whether we also hold a later author's file of this name, and no user keeps this one."""
+        """Return whether we also hold another author's newer file of this name, which replaces this one.
+
+        Trainer B takes over from A, and publishes its own `best.pth`. A's file is then superseded, unless we
+        are A, or it is pinned or *offloaded* (A deleted it, and relies on the cluster to keep it).
+        """
         context = self._context
         is_kept = record.life.offloaded or record.life.pinned or context.flags.is_pinned(record.key)
         if is_kept or self._is_own(record) or not context.catalog.newer_author(record):
@@ -450,7 +470,8 @@ class Drain:
     def _count(self, run: _Run, item: _Item, now: float) -> None:
         """Count the copies of a version, and decide whether it needs questions or offers.
 
-        Of its *possible* copies, the *expected* ones exist, and the *confirmed* ones are also pledged.
+        A copy is *confirmed* if it is pledged or in the bucket. The *expected* copies add the holders that
+        still have time to answer. The *possible* ones add every node, or the bucket, that could get a copy.
 
         With too few confirmed copies, the item is put into `run.short`, for the report. If more are possible,
         it is also `pending`, so the drain waits. If they need new holders, it is also in `to_offer`.
@@ -472,20 +493,22 @@ class Drain:
         possible = self._domains(run, item, expected)
         item.expected = len(possible)
         if item.expected_at_first is None:
+            # A copy in the bucket that has yet to be verified must not be reported as made by this drain.
             is_unaudited = BUCKET not in possible and self._placement.bucket.serves(item.record)
             item.expected_at_first = item.expected + is_unaudited
         if not self._are_enough(run, item, expected):
-            self._placement.unsecured[item.record] = item.is_exact
+            self._placement.unsecured[item.record] = item.is_exact  # `bucket/audit.py` verifies these.
             possible |= self._possible(item, stand_ins)
-        full = {
+        full_disks = {
             member.place
             for member in self._placement.staying(item.without_room)
             if member.peer not in stand_ins
         }
-        if item.copies >= len(possible - full) and self._is_all_we_can_ask(item, confirmed):
+        has_all_possible = item.copies >= len(possible - full_disks)
+        if has_all_possible and self._suffice_in_small_cluster(item, confirmed):
             return
         if run.is_brief and not item.is_own:
-            possible -= full  # A restart does not wait for others to make room.
+            possible -= full_disks  # A restart does not wait for others to make room.
 
         run.short[item] = None
         if item.copies < len(possible) or self._awaits_receiver(run, item, possible):
@@ -496,10 +519,10 @@ class Drain:
                 run.window[item] = None
         run.recount.set(("", item.record.key.hash), now + self._settings.drain_patience)
 
-    def _is_all_we_can_ask(self, item: _Item, confirmed: list[Copy]) -> bool:
+    def _suffice_in_small_cluster(self, item: _Item, confirmed: list[Copy]) -> bool:
         """Return whether these copies will do in a cluster that cannot hold more.
 
-        A cluster has one player and one trainer. The player can drain once the trainer, a non-ephemeral node
+        A cluster has one worker and one trainer. The worker can drain once the trainer, a non-ephemeral node
         that wants the data, has it. That holds only if the user has not set `copies`.
         """
         is_default = self._rules.settings.has_default_copies(item.record.kind)
@@ -508,7 +531,7 @@ class Drain:
     def _awaits_consumer(self, run: _Run, item: _Item, now: float) -> bool:
         """Return whether a stop waits for a node that wants a version of ours which only backups have.
 
-        A player writes its last games and stops. Another player has a backup copy, which is enough for a
+        A worker writes its last games and stops. Another worker has a backup copy, which is enough for a
         stop. But the trainer is linked and lacks them, so we wait for it, if the version is at most `_RECENT`
         seconds old.
         """
@@ -539,7 +562,7 @@ class Drain:
         return copies
 
     def _stand_ins(self, item: _Item) -> dict[PeerId, StandIn]:
-        """Return the members to ask for a pledge."""
+        """Return the members to ask for a pledge, each with the version that it should pledge."""
         record = item.record
         stand_ins = self._placement.stand_ins(record, item.is_exact)
         origin = self._context.membership.peer_named(record.origin)
@@ -549,7 +572,7 @@ class Drain:
             stand_ins.setdefault(
                 origin, StandIn(entry_of(record), has_games, (record.packed,) if has_games else ())
             )
-        author = self._placement.last_resort(record)
+        author = self._placement.last_resort(record)  # The author may have taken an offloaded version back.
         if author is not None and self._context.replica_map.has_copy(author.peer, record):
             stand_ins.setdefault(author.peer, StandIn(entry_of(record), is_exact=True))
         return stand_ins
@@ -566,9 +589,13 @@ class Drain:
         return domains
 
     def _awaits_receiver(self, run: _Run, item: _Item, possible: set[Hashable]) -> bool:
-        """Return whether a receiver may yet appear that is worth waiting for."""
+        """Return whether a receiver may yet appear that is worth waiting for.
+
+        A short job publishes a file and stops before it has joined the cluster. It knows no member that could
+        take the file, but is likely to reach one in a moment.
+        """
         if self._placement.bucket.is_probed:
-            return True
+            return True  # We are still testing whether our access to the bucket works.
         is_stranded = run.is_stop and not possible and item.record.key in self._unsent
         return is_stranded and self._unsent.expects_receiver(item.record.kind)
 
@@ -589,7 +616,8 @@ class Drain:
         for holder in holders:
             peer = holder.peer
             if peer not in item.asked:
-                if all(item.answers.values()) and self._are_enough(run, item, expected):
+                none_refused = all(item.answers.values())
+                if none_refused and self._are_enough(run, item, expected):
                     continue
                 self._put_question(run, item, peer, stand_ins[peer], now)
             elif now >= item.asked[peer].overdue_at:
@@ -607,9 +635,9 @@ class Drain:
         """Send the queued questions, batched by holder."""
         out: Out = []
         for (peer, is_exact, has_records), stand_ins in run.questions.items():
-            step = MAX_PLEDGE_RECORDS if has_records else PART
-            for start in range(0, len(stand_ins), step):
-                part = stand_ins[start : start + step]
+            per_message = MAX_PLEDGE_RECORDS if has_records else PART
+            for start in range(0, len(stand_ins), per_message):
+                part = stand_ins[start : start + per_message]
                 entries = b"".join(stand_in.entry for stand_in in part)
                 records = tuple(packed for stand_in in part for packed in stand_in.records)
                 out += self._context.unsent.say(
@@ -634,8 +662,12 @@ class Drain:
     def _receivers(self, item: _Item) -> list[Candidate]:
         """Return the members that may take a version.
 
-        If no other member stays, an offloaded version goes back to its author. A leaving member is better
-        than no other copy at all, and it may write to the bucket.
+        The first of these that applies:
+
+        1. The eligible members that are not leaving.
+        2. The author, if it has offloaded the version and would take it back.
+        3. The leaving members, if no running node has a copy. That is better than no other copy at all.
+        4. The leaving members that lack the version and can write it to the bucket.
         """
         record, placement = item.record, self._placement
         found = placement.receivers(record)
@@ -649,7 +681,10 @@ class Drain:
         return [one for one in found if one.peer in writers and one.peer not in holders]
 
     def _offer(self, item: _Item) -> Out:
-        """Offer a version to the next peer of this round."""
+        """Offer a version to the next peer that has had no offer in this round; return [] if there is none.
+
+        Skips the disks of holders that have pledged the version, or still have time to.
+        """
         record, placement = item.record, self._placement
         holders = (peer for peer in (*item.asked, *item.answers) if item.answers.get(peer, True))
         taken = [one.place for one in placement.staying(holders)]
@@ -660,22 +695,23 @@ class Drain:
         item.tried[peer] = False
         if not self._is_earlier(item):
             return placement.offer_to(peer, record, insist=True, priority="critical")
-        # A peer keeps a history only behind the newest version.
+        # A peer keeps an old version of a model only if it also holds the newest, so offer that first.
         newest = None if is_replicated(record) else self._context.catalog.get(record.key)
         out = [] if newest is None else placement.offer_to(peer, newest, insist=True)
-        return out + self._context.unsent.say(peer, EarlierOffer(record.packed, True))
+        return out + self._context.unsent.say(peer, EarlierOffer(record.packed, needed=True))
 
     def _offer_window(self, run: _Run, now: float) -> Out:
         """Refill the window, give its uploads priority, and offer each item that is due for an offer."""
         # Refill only a half-empty window: sorting is costly, and exact order gains little.
-        bare = sum(not item.expected for item in run.window) if run.bare_left else _WINDOW_ITEMS
-        if min(len(run.window), bare) < _WINDOW_ITEMS // 2:
+        # While versions with no other copy are waiting, slots whose version has a copy are treated as empty.
+        occupied = sum(not item.expected for item in run.window) if run.sole_copy_waits else _WINDOW_ITEMS
+        if min(len(run.window), occupied) < _WINDOW_ITEMS // 2:
             _refill(run)
         window, timeout = _in_order(run, run.window), self._settings.drain_patience
         out = self._context.serving.give_first([item.record.root for item in window], now)
         for item in window:
             if self._is_earlier(item) and self._context.serving.is_pulled(item.record.root):
-                continue  # Every peer that takes it would keep it permanently.
+                continue  # A peer is downloading it. Any further receiver would keep a needless copy forever.
             if now >= item.offered_at + timeout:
                 if not (offers := self._offer(item)):
                     item.tried.clear()  # Start over: a peer may have space by now.
@@ -691,13 +727,14 @@ class Drain:
         """Count, ask and offer what is due, and answer the requests that are done."""
         run, out = self._run, Out()
         if run is None:
-            return self.set_leaving(False, now) if now >= self._stays_at else out
+            return self.set_leaving(is_leaving=False, now=now) if now >= self._stays_at else out
         self._forget_departed(run, now)
         for _ in range(_BATCH):
             if (due := run.recount.pop_due(now)) is None:
                 break
-            assert isinstance(due[1], bytes)
-            for item in run.items[due[1]]:
+            _, key_hash = due
+            assert isinstance(key_hash, bytes)
+            for item in run.items[key_hash]:
                 self._count(run, item, now)
         out += self._send_questions(run)
         if now >= min(run.tick_at, *run.deadlines.values()) or not run.pending:
@@ -774,10 +811,10 @@ def _refill(run: _Run) -> None:
     """Fill the window with the most endangered items. Only those without a copy count toward its bytes."""
     # A version with one copy can spread from there, so it yields its slot to those with none.
     run.window = {item: None for item in run.window if not item.expected}
-    size, run.bare_left = sum(item.record.size for item in run.window), False
+    size, run.sole_copy_waits = sum(item.record.size for item in run.window), False
     for item in _in_order(run, (item for item in run.to_offer if item not in run.window)):
         if len(run.window) >= _WINDOW_ITEMS or size >= _WINDOW_BYTES:
-            run.bare_left = not item.expected
+            run.sole_copy_waits = not item.expected
             return
         run.window[item] = None
         size += 0 if item.expected else item.record.size

@@ -1,30 +1,26 @@
 """Replicate the older versions that have data which the newest version lacks.
 
-A program deletes its database and creates a new one under the same name. The old games now exist only in an
-older version. The catalog names only the newest, so ordinary repair does not cover them. Instead, the living
-holder with the lowest peer id offers such a version, with its signed record:
+A program deletes its database and creates a new one under the same name, which starts a new *epoch*. The old
+*games* (database rows, or lines of a JSON Lines file) now exist only in an older version, which its holders
+keep as a *predecessor*. The catalog names only the newest version, so ordinary repair would not replace a
+lost copy of the older one. Instead, the running holder with the lowest peer id offers it to other nodes, with
+its signed record.
 
-- An earlier epoch or an offloaded version is offered until `copies` disks have it.
-- Every predecessor of a database is also offered to each node that might be a collector.
-- If part of a save was lost with its author, the files of the save before (the *last whole save*) are offered
-  until `copies` disks have them. A receiver keeps them as previous versions (`undo.py`).
+These versions are offered until `copies` disks have them. Such an offer is marked as *needed*:
 
-An author also *hands over* the versions that it kept for unsent games (`cleanups.py`): it offers them, and
-then removes its copy. A drain sends the same offers for any predecessor, and for the versions that
+- An earlier epoch.
+- An *offloaded* version: its author deleted the file, and relies on the cluster to keep it.
+- The files of the previous checkpoint, if part of the newest was lost with its author (`_last_whole_saves`).
+- A version that its author kept because games were deleted before they were sent (`hand_over`).
+
+A node that is shutting down (`drain.py`) sends the same offers for any predecessor, and for the versions that
 `versions: N` keeps.
 
-An offer is *needed* if the version lacks copies; only a collector accepts any other. A receiver keeps games
-and offloaded files as predecessors. It remembers those that it removes, so as not to fetch them in a loop.
+Even with enough copies, each predecessor of a database is offered to every node that might be a *collector*,
+which merges the games of all databases into one. Only a collector accepts an offer that is not needed.
 
-Terms:
-
-- *Games* are the rows of a SQLite database, or the lines of a JSON Lines file.
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- An *epoch* is the run of versions that continue one file; recreating the file starts a new one.
-- An *offloaded* version is one whose author deleted the file and relies on the cluster to keep it.
-- A *save* is the files that a program wrote together, such as a model and its optimizer.
-- A *collector* is a node that merges the games of all databases into one.
-- A node's `place` is its failure domain: nodes that share a disk have the same one.
+A receiver keeps games and offloaded files as predecessors. It remembers those that it removes, so as not to
+fetch them in a loop.
 """
 
 from dataclasses import dataclass, field
@@ -50,17 +46,20 @@ from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.requests.answers import Short
 from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
 
-_SOON: Final = 2.0
+_SOON: Final = 2.0  # seconds from a change until the next round of offers
 _INTERVAL: Final = 20.0  # seconds between rounds of offers
-_BACKLOG_INTERVAL: Final = 3.0
-_RENEW: Final = 1.0  # `History.fetch` lapses unless it is repeated
+_BACKLOG_INTERVAL: Final = 3.0  # the same after a round that reached `_MAX_OFFERS`
+_RENEW: Final = 1.0  # seconds between calls of `History.fetch`, whose request lapses unless it is repeated
 _GIVE_UP: Final = 90.0  # seconds without progress or a new offer until a download ends
 _DECLINED: Final = 600.0  # seconds until a peer that declined gets another offer
 _MAX_OFFERS: Final = 200  # per round
 _MAX_PENDING: Final = 1000
-# The flag `had SEQUENCE` says why a version is no longer here.
-_EVICTED: Final = 1
-_REDUNDANT: Final = 2
+# Why we removed a version. These values are persisted, in the flag `had SEQUENCE`.
+_EVICTED: Final = 1  # for any reason but the next
+_REDUNDANT: Final = 2  # A comparison found all its games in other versions here.
+# The two sorts of offer, in the keys of `_Answers.declined`.
+_NEEDED: Final = True
+_FOR_COLLECTOR: Final = False
 
 
 @dataclass(slots=True)
@@ -68,9 +67,9 @@ class _Answers:
     """What other peers said about one version that we offered."""
 
     covered: dict[PeerId, None] = field(default_factory=dict)  # They have its games in other versions.
-    # (peer, whether its copy was needed) -> when it may get that offer again
+    # (peer, whether the offer was needed) -> when the peer may get that sort of offer again
     declined: dict[tuple[PeerId, bool], float] = field(default_factory=dict)
-    offered: dict[PeerId, bool] = field(default_factory=dict)  # -> whether its copy was needed
+    offered: dict[PeerId, bool] = field(default_factory=dict)  # peer -> whether our last offer was needed
 
 
 @dataclass(slots=True)
@@ -86,7 +85,8 @@ class _Queue:
 
 
 def _version(record: Record) -> str:
-    return f"{record.sequence} {record.root[:8].hex()}"  # A restored author reuses sequences.
+    """Return a version's key in `_had`. It has the hash, as an author restored from backup reuses numbers."""
+    return f"{record.sequence} {record.root[:8].hex()}"
 
 
 def _is_database(record: Record) -> bool:
@@ -94,7 +94,11 @@ def _is_database(record: Record) -> bool:
 
 
 def is_replicated(record: Record) -> bool:
-    """Return whether a version may still need copies when it is not the newest."""
+    """Return whether a version may still need copies when it is not the newest.
+
+    That is so for growing (`live`) files, such as logs and databases, and for offloaded ones. An ordinary
+    model is simply replaced by its next version.
+    """
     return KINDS[record.kind].live or record.life.offloaded
 
 
@@ -125,12 +129,12 @@ class EarlierVersions:
         self._guard = guard
         self._retention = retention
         self._awaiting = awaiting
-        self._had = flag_rows.removed_versions(flags)
+        self._had = flag_rows.removed_versions(flags)  # artifact -> `_version` -> why we removed it
         self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
-        self._answers: dict[bytes, _Answers] = {}  # by entry
+        self._answers: dict[bytes, _Answers] = {}  # by `entry_of`, the bytes that name a version in messages
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
-        self._below: list[Short] = []  # what lacked copies in the last round
+        self._below: list[Short] = []  # the versions that had too few copies in the last round
         self._offer_at = self._renew_at = NEVER
 
     # --- offering ---------------------------------------------------------------------------------
@@ -140,9 +144,13 @@ class EarlierVersions:
         self._offer_at = min(self._offer_at, now + _SOON)
 
     def hand_over(self, record: Record) -> Out:
-        """Mark a version of ours for being handed over once it is a predecessor. The mark is persisted."""
+        """Mark a version of ours to be offered to others and then removed here, once it is a predecessor.
+
+        `cleanups.py` calls this when our program has deleted games that no other node has received yet. The
+        mark is persisted.
+        """
         self._to_hand_over[record.key, record.sequence] = None
-        return [flag_rows.store_unsent_predecessor(record.key, record.sequence, True)]
+        return [flag_rows.store_unsent_predecessor(record.key, record.sequence, is_held=True)]
 
     def _advance_hand_over(self, record: Record, newest: Record, now: float) -> Out:
         """Begin to remove our copy if enough other nodes hold it; otherwise offer it to them."""
@@ -155,10 +163,13 @@ class EarlierVersions:
         gone = [sequence for marked, sequence in self._to_hand_over if marked == key and sequence not in held]
         for sequence in gone:
             del self._to_hand_over[key, sequence]
-        return [flag_rows.store_unsent_predecessor(key, sequence, False) for sequence in gone]
+        return [flag_rows.store_unsent_predecessor(key, sequence, is_held=False) for sequence in gone]
 
     def _held(self) -> list[tuple[Record, Record]]:
-        """Return our copies that have games of their own, each with its artifact's newest record."""
+        """Return (our copy, newest record) for each copy with data that the newest version may lack.
+
+        Versions from before the artifact's last withdrawal or expiry are left out.
+        """
         return [
             (record, newest)
             for record, newest in self._guard.irreplaceable()
@@ -166,14 +177,23 @@ class EarlierVersions:
         ]
 
     def _last_whole_saves(self) -> list[tuple[Record, Record]]:
-        """Return our previous versions that readers need, each with its artifact's newest record."""
+        """Return (our copy, newest record) for each older version that the last complete checkpoint needs.
+
+        A trainer overwrites `model` and `optimizer`, and vanishes when only `model` was sent. Only the
+        previous `model` fits the surviving `optimizer`, so it needs copies. A receiver keeps it as a previous
+        version (`undo.py`).
+        """
         previous = self._versions.previous_versions() if self._placement.fallbacks else ()
         needed = filter(self._placement.is_of_last_whole_save, previous)
         pairs = ((record, self._catalog.get(record.key)) for record in needed)
         return [(record, newest) for record, newest in pairs if newest and not self._catalog.unlisted(newest)]
 
     def _places(self, record: Record) -> dict[object, None]:
-        """Return the other failure domains that have the games of a version."""
+        """Return the other failure domains that have a version's data. The author's copy is ignored.
+
+        A node's `place` is its failure domain: nodes that share a disk have the same one. The cluster's
+        object storage, `BUCKET`, is one too.
+        """
         answers = self._answers.get(entry_of(record), _Answers())
         peers = self._placement.living([*self._replica_map.holders(record), *answers.covered])
         holders = filter(None, map(self._rules.candidate, peers))
@@ -195,23 +215,23 @@ class EarlierVersions:
             for node in self._placement.receivers(newest)
             if not self._replica_map.has_copy(node.peer, record)
             if node.peer not in answers.covered and node.place not in places
-            if now >= answers.declined.get((node.peer, True), now)
+            if now >= answers.declined.get((node.peer, _NEEDED), now)
         ]
 
         def order(node: Candidate) -> tuple[bool, bool, bool, float]:
-            is_taker = selects(node, record)
+            wants_data = selects(node, record)
             is_under_way = answers.offered.get(node.peer, False)
             return (
                 not is_under_way,
                 node.ephemeral,
-                not is_taker,
+                not wants_data,
                 -rendezvous(record.key.hash, node.peer, 1.0),
             )
 
         return sorted(found, key=order)
 
     def _offer(self, record: Record, newest: Record, copies: int, now: float) -> Out:
-        """Offer a version until it would have `copies` elsewhere, and to every node that might collect it."""
+        """Offer a version to enough nodes to reach `copies` other disks, and to every possible collector."""
         places = self._places(record)
         out: Out = []
         for node in self._receivers(record, newest, now):
@@ -220,7 +240,7 @@ class EarlierVersions:
             might_collect = _is_database(record) and selects(node, record)
             if is_needed:
                 places[node.place] = None
-            elif not might_collect or now < answers.declined.get((node.peer, False), now):
+            elif not might_collect or now < answers.declined.get((node.peer, _FOR_COLLECTOR), now):
                 continue
             answers.offered[node.peer] = is_needed
             out += self._unsent.say(node.peer, EarlierOffer(record.packed, is_needed))
@@ -230,8 +250,8 @@ class EarlierVersions:
         """Record a peer's answer to our offer of the version that `entry` names.
 
         An empty `code` accepts, and "present" says that the peer has the games already. Any other declines,
-        and the peer gets that offer again in ten minutes. If it does not want an unneeded copy, only after
-        `member_up`.
+        and the peer gets that offer again in ten minutes. But if the offer was only meant for a collector and
+        the peer has no use for it, it is repeated only after `member_up`.
         """
         answers = self._answers.get(entry)
         if answers is not None and code and peer in answers.offered:
@@ -239,7 +259,7 @@ class EarlierVersions:
                 answers.covered[peer] = None
             else:
                 is_needed = answers.offered[peer]
-                is_final = not is_needed and code in ("not_wanted", "expired")  # A full disk is not.
+                is_final = not is_needed and code in ("not_wanted", "expired")  # A full disk may get room.
                 answers.declined[peer, is_needed] = NEVER if is_final else now + _DECLINED
 
     def member_up(self, peer: PeerId, now: float) -> None:
@@ -253,14 +273,14 @@ class EarlierVersions:
     def _round(self, now: float) -> Out:
         """Offer the earlier versions for which we are responsible, and schedule the next round."""
         held = self._held()
-        saved = self._last_whole_saves()
-        entries = {entry_of(record) for record, _ in (*held, *saved)}
+        last_saves = self._last_whole_saves()
+        entries = {entry_of(record) for record, _ in (*held, *last_saves)}
         self._answers = {entry: answers for entry, answers in self._answers.items() if entry in entries}
-        self._offer_at = now + _INTERVAL if held or saved else NEVER
+        self._offer_at = now + _INTERVAL if held or last_saves else NEVER
         self._below = []
         out: Out = []
-        separate = []
-        cleaned_up = []
+        separate = []  # earlier files of a name, which need copies of their own
+        cleaned_up = []  # earlier states of the current database, which are offered only to collectors
         for record, newest in held:
             out += self._report_fork(record, newest)
             is_earlier = record.sequence < newest.sequence
@@ -271,7 +291,7 @@ class EarlierVersions:
             elif is_earlier and _is_database(record):
                 cleaned_up.append((record, newest))
         offered = 0
-        for record, newest in (*saved, *separate):
+        for record, newest in (*last_saves, *separate):
             if self._is_responsible_for(record):
                 self._below += self._shortage(record)
                 if offered < _MAX_OFFERS:
@@ -283,7 +303,7 @@ class EarlierVersions:
                 out += self._release_if_ours(record, now)
         for record, newest in cleaned_up:
             if offered < _MAX_OFFERS and self._is_responsible_for(record):
-                offers = self._offer(record, newest, 0, now)
+                offers = self._offer(record, newest, 0, now)  # With 0 copies needed, only collectors accept.
                 offered += bool(offers)
                 out += offers
         if offered == _MAX_OFFERS:
@@ -320,7 +340,7 @@ class EarlierVersions:
         return self._below
 
     def _release_if_ours(self, record: Record, now: float) -> Out:
-        """Let go of our own snapshot of an earlier epoch once others have it: its file is gone."""
+        """Begin to remove our snapshot of a file that our program has recreated, once others hold it."""
         is_unused = self._versions.is_ours(record) and not self._versions.is_leased(record)
         if not is_unused or len(self._places(record)) < self._wanted(record):
             return []
@@ -330,13 +350,13 @@ class EarlierVersions:
     # --- receiving --------------------------------------------------------------------------------
 
     def wants(self, record: Record) -> bool:
-        """Return whether an earlier version is neither here, nor was let go."""
+        """Return whether we lack the data of an earlier version, and have not removed that version before."""
         return not self._is_covered(record) and not self._why_removed(record)
 
     def _why_removed(self, record: Record) -> int | None:
         """Return `_EVICTED` or `_REDUNDANT` if we once held this version and removed it; otherwise None."""
         had = self._had.get(record.key, {})
-        return had.get(_version(record)) or had.get(str(record.sequence))
+        return had.get(_version(record)) or had.get(str(record.sequence))  # Older releases stored no hash.
 
     def _is_covered(self, record: Record) -> bool:
         """Return whether we hold a version, or its games in another one."""
@@ -358,7 +378,8 @@ class EarlierVersions:
         if newest is None or newest.sequence <= record.sequence:
             return [], False
         if self._is_covered(record):
-            code = "status" if self._rules.is_leaving else "present"  # A drain would count it.
+            # A sender that is shutting down relies on "present" as a copy. So decline if we are leaving too.
+            code = "status" if self._rules.is_leaving else "present"
         elif record.sequence <= self._history.ended_at(newest) or self._endings.is_outlived(record):
             code = "expired"
         elif is_needed or (self._rules.settings.collects and self.wants(record)):
@@ -370,7 +391,7 @@ class EarlierVersions:
         return self._unsent.say(sender, OfferAnswered(entry_of(record), code)), not code
 
     def awaits(self, record: Record) -> bool:
-        """Return whether a record that is older than the catalog's is worth verifying."""
+        """Return whether we have accepted an offer of this record, and wait for its signature check."""
         return record in self._unverified
 
     def verified(self, record: Record, now: float) -> Out:
@@ -406,7 +427,9 @@ class EarlierVersions:
         if (queue := self._fetching.get(record.key)) is not None:
             self._renew_at = now
             if queue.first == record and not is_replicated(record):
-                queue.until = now  # It may have left the history meanwhile, and is then dropped at once.
+                # Stop requesting this model. If `versions: N` no longer includes it, it is dropped on
+                # arrival, and would seem to be still missing.
+                queue.until = now
 
     def waiting(self) -> int:
         """Return how many earlier versions wait behind another."""
@@ -431,7 +454,7 @@ class EarlierVersions:
         return out
 
     def _skip_finished(self, queue: _Queue, now: float) -> Out:
-        """Remove the versions from the head of a queue that have arrived, ended or timed out."""
+        """Remove the versions from the head of a queue that have arrived, timed out or been unlisted."""
         out: Out = []
         for record in list(queue.records):
             if self._transfer.is_progressing(record, now):
@@ -441,27 +464,32 @@ class EarlierVersions:
                 break
             del queue.records[record]
             queue.until = now + _GIVE_UP
-            self._versions.expect_predecessor(record, False)
+            self._versions.expect_predecessor(record, is_expected=False)
             if self._transfer.wanted(record.key) == record:
                 out += self._transfer.unwant(record.key, now)
         return out
 
     def _gives_way(self, record: Record) -> bool:
-        """Return whether a newer version needs the artifact's one download first."""
+        """Return whether the download of this earlier version must wait for that of a newer one.
+
+        An artifact has one download at a time. The newest version of a model comes first if we want it, lack
+        it, and it was not lost with its author.
+        """
         key = record.key
         newest = self._catalog.get(key)
         if self._placement.held_sequence(key) == record.sequence:
-            return True  # It would overwrite the visible version, which has the same sequence.
+            return True  # It would overwrite our newest copy, which has the same sequence.
         if newest is None or KINDS[key.kind].live or self._placement.held_sequence(key) >= newest.sequence:
             return False
-        return self._placement.current(newest) == newest and bool(self._rules.wanting(newest))
+        is_newest_available = self._placement.current(newest) == newest
+        return is_newest_available and bool(self._rules.wanting(newest))
 
     def removed(self, removal: RemoveCopy) -> Out:
         """Handle the removal of a copy: end its hand-over, and remember why it was removed."""
         return self._end_hand_overs(removal.record.key) + self._remember(removal)
 
     def _remember(self, removal: RemoveCopy) -> Out:
-        """Remember why we let an earlier version go, so that it is not fetched again."""
+        """Persist why we removed an earlier version, so that it is not fetched again."""
         record = removal.record
         newest = self._catalog.get(record.key)
         if newest is None or self._catalog.unlisted(newest) or not is_replicated(record):
@@ -483,9 +511,10 @@ class EarlierVersions:
         return out
 
     def _forget(self, key: ArtifactKey, versions: list[str]) -> Out:
+        """Forget that we removed these versions. Storing the reason 0 deletes the persisted flag."""
         for version in versions:
             del self._had[key][version]
-        return [flag_rows.store_removed(key, version, 0) for version in versions]
+        return [flag_rows.store_removed(key, version, reason=0) for version in versions]
 
     # --- time -------------------------------------------------------------------------------------
 

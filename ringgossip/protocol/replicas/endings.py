@@ -1,16 +1,14 @@
 """Whether a version that this node holds has ended, and how.
 
-The catalog says that only of an artifact's newest record. An earlier version usually ends with it. But a
-predecessor can end alone, by `withdraw --up-to` or by age, and an offloaded version can outlast its name.
+An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was retired. The
+catalog records that only for the artifact's newest version. Older versions usually end together with it, but
+there are two exceptions:
 
-Terms:
-
-- An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was retired.
-- A *predecessor* is an older version that is kept because later ones may lack some of its data.
-- An *epoch* is the run of versions that continue one file; recreating the file starts a new one.
-- An *offloaded* version is one whose author deleted the file and relies on the cluster to keep it.
-- An *extract* is a small database with only the rows of a predecessor that its successor lacks.
-- `life.since` of the newest record is the last sequence that was withdrawn or has expired.
+- We hold version 9 of a database, and version 4 as a *predecessor*: an older version that is kept because
+  later ones may lack some of its data. Version 4 can end alone, by age or by `withdraw --up-to 5`. That
+  command sets `life.since` in the newest record: the last sequence that was withdrawn or has expired.
+- An author has *offloaded* `model.pth`: it deleted the file, and relies on the cluster to keep it. If another
+  `model.pth` is published later and expires, the offloaded version can stay.
 """
 
 from collections.abc import Callable
@@ -24,7 +22,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.inventory import Versions
 
-SUPERSEDED: Final = "superseded"  # how a kept model has ended, beside the words of `Unlisted`
+SUPERSEDED: Final = "superseded"  # the one result of `Endings.ended` that is not a value of `Unlisted`
 
 
 class Endings:
@@ -53,12 +51,17 @@ class Endings:
             return unlisted
         if newest is record or not self._versions.is_predecessor(record):
             return ""
-        if not KINDS[record.kind].live and not record.life.offloaded:
+        is_finished_file = not KINDS[record.kind].live
+        if is_finished_file and not record.life.offloaded:
             return SUPERSEDED
         return Unlisted.WITHDRAWN if record.sequence <= newest.life.since else ""
 
     def is_given_up(self, record: Record) -> bool:
-        """Return whether the author has ended a version. Retiring a node says nothing about its data."""
+        """Return whether a version has ended in a way that shows that its data is no longer wanted.
+
+        A withdrawal or an expiry shows that. A newer model does not, nor does the retirement of the author's
+        machine.
+        """
         newest = self._catalog.get(record.key)
         is_withdrawn = newest is not None and newest.withdrawn
         return is_withdrawn or self.ended(record) not in (Unlisted.NO, Unlisted.RETIRED, SUPERSEDED)
@@ -72,23 +75,25 @@ class Endings:
         newest = self._catalog.get(record.key)
         if newest is None or self.ended(record) is not Unlisted.EXPIRED:
             return False
-        # No other node can publish a name that we have ended ourselves.
+        # If we are the author and ended the name ourselves, we cannot have missed a newer version.
         is_own_end = newest.withdrawn and self._versions.is_ours(newest) and self._versions.is_ours(record)
         return is_own_end or self._caught_up()
 
     def is_outlived(self, record: Record) -> bool:
-        """Return whether an earlier epoch, or an earlier JSON Lines file, has passed the lifetime.
+        """Return whether an earlier file of this name is older than the artifact's lifetime.
 
-        A file is rotated every hour under one name, with a lifetime of a day. The name never expires, because
-        each version restarts the lifetime. So each earlier file ages alone: a JSON Lines version from its own
-        publication, and an epoch from that of its last version here.
+        A file is recreated every hour under one name, with a lifetime of a day. The name never expires,
+        because each version restarts the lifetime. So each earlier file expires separately. A JSON Lines
+        version ages from its own publication. Otherwise all versions of one file (an *epoch*) age together,
+        from the publication of the last of them that we hold.
         """
         newest = self._catalog.get(record.key)
         if newest is None or not newest.expires_at or not self._caught_up():
             return False
         last = record
         if not record.is_jsonl:
-            if not descent(record, newest).is_separate or outlasts_expiry(record, newest):
+            is_earlier_file = descent(record, newest).is_separate
+            if not is_earlier_file or outlasts_expiry(record, newest):
                 return False
             epoch = (
                 held for held in self._versions.held(record.key) if not descent(record, held).is_separate
@@ -107,7 +112,9 @@ class Endings:
     def source_ended(self, extract: Record) -> Unlisted:
         """Return how the version from which an extract was made has ended.
 
-        The result is `Unlisted.NO` if it has not ended, is unknown, or was only renamed. It is also `NO` if
+        An *extract* is a small database with only the rows of a predecessor that the next version lacks.
+
+        The result is `Unlisted.NO` if the source is listed, unknown, or only renamed. It is also `NO` if
         the extract or its source is pinned here, and for a record that is no extract.
         """
         source = extracted_from(extract)
