@@ -1,23 +1,25 @@
-"""A mirror with `commits: true`: what a commit contains, when it is signed, and when its deletions count.
+"""Decide what a commit contains, when it is published, and when its deletions take effect.
 
-The program says when its save is complete, so nothing here looks at pauses, writers or usual files. A commit
-covers one *scope*: the folder, or a subfolder. `TRANSITIONS` has its states until it is signed as one save
-(`content/saves.py`). From then on its scope remembers it as `Sent`, and the cluster decides the rest:
+A trainer has a *mirror* (a shared folder whose deletions are replicated too) with `commits: true`. It saves
+`step-200.pt`, deletes `step-100.pt`, and calls `commit`, so nothing here guesses when a save is complete.
+
+1. The *driver* (`node/commits/`, which does all I/O) scans the commit's *scope*: the folder, or a subfolder.
+   It makes private copies of the changed files, and stores `to_json` before it answers the trainer.
+2. The commit is *signed*: each file gets a *record*, the published description of one version. The records
+   form one *save*, which readers get together (`content/saves.py`). `TRANSITIONS` has the states up to here.
+3. `step-100.pt` stays *listed* in the cluster's catalog until another machine has `step-200.pt`. Only then
+   does the name *end*, and readers remove the file.
+
+The last signed commit of each scope is remembered as `Sent`:
 
 | a signed commit is | while | the next commit | its deleted names |
 |---|---|---|---|
 | in transit | a node downloads it, or is about to | waits | stay |
-| stalled | no other machine has it, and none downloads it | is signed, and names its files | stay |
+| stalled | no other machine has it or downloads it | is signed, with the unsent files in its save | stay |
 | arrived | other machines have all its files | is signed | end |
 
-A commit is merged into the one that waits. So on a slow link each commit that starts does arrive, those in
-between are skipped, and the author keeps at most two. The driver stores `to_json` before it answers a commit.
-
-The *driver* is the caller, which does the I/O (`node/commits/`). To *sign* a file is to publish its *record*,
-the description of one version. A name is *listed* in the cluster's catalog until it *ends*, by a withdrawal
-or by expiry. A file is *inherited* if it was in the folder at startup, is unchanged, and we have no note of a
-commit of it. A *step* is a checkpoint folder such as `step-5/`. If several machines save into it, it is
-*joint*, and the files of each are its *share*.
+If a commit is already waiting, a new one is merged into it. So on a slow link each commit that starts does
+arrive, those in between are skipped, and the author keeps copies of at most two.
 """
 
 import math
@@ -81,8 +83,8 @@ class FileState(NamedTuple):
     signature: Signature
     modified_ns: int
     link_to: str = ""  # the folder of the mirror that a symlink leads to
-    copy: str = ""  # the driver's name for its private copy
-    is_growing: bool = False  # It had a writer, so that copy has only its beginning.
+    copy: str = ""  # the file name of its private copy; empty if it has none
+    is_growing: bool = False  # It was being written, so the private copy may have only its beginning.
 
 
 @dataclass(eq=False, slots=True)
@@ -107,19 +109,21 @@ class Commit:
 
 @dataclass(slots=True)
 class Sent:
-    """The last signed commit of a scope, with what earlier ones have left undone."""
+    """The last signed commit of a scope, plus the unsent files and pending deletions of earlier ones."""
 
     names: list[str] = field(default_factory=list)
-    unsent: dict[str, None] = field(default_factory=dict)  # those that no other machine is known to have
-    deleted: dict[str, tuple[int, Replaced]] = field(
-        default_factory=dict
-    )  # the names to end, each with the `published_at` of the deleted version, and what replaced it
+    unsent: dict[str, None] = field(default_factory=dict)  # the names that no other machine is known to have
+    # The names to end, each with the `published_at` of the deleted version, and what replaced it.
+    deleted: dict[str, tuple[int, Replaced]] = field(default_factory=dict)
     signed_at: float = -math.inf
     moved_at: float = -math.inf  # when one of its files was last signed, being sent, or confirmed
 
 
 def overlaps(path: str, other: str) -> bool:
-    """Return whether two scopes or names are the same, or one is a folder with the other in it."""
+    """Return whether two scopes or names are the same, or one is a folder with the other in it.
+
+    A folder ends with a slash. The empty string is the whole mirror, and so overlaps everything.
+    """
     outer, inner = sorted((path, other), key=len)
     return inner == outer or (outer[-1:] in ("", "/") and inner.startswith(outer))
 
@@ -147,7 +151,7 @@ class Commits:
         return None if record is None or self._query.unlisted(record) else record
 
     def is_copied(self, record: Record) -> bool:
-        """Return whether another machine or the bucket has a version."""
+        """Return whether another machine or the bucket has a version. Our private copy does not count."""
         return self._query.is_safe(record, Purpose.ROTATION)
 
     # --- what a commit contains -------------------------------------------------------------------
@@ -192,30 +196,32 @@ class Commits:
     def _adopt(self, name: str, file: FileState) -> None:
         """Note a file as committed if it only seems to have changed, so that it is not sent again.
 
-        Its size and mtime must match its last commit or our record. Inode and ctime cannot always be
-        compared: a volume may have other inodes after a restart, and neither `publish` nor a run without
-        commits notes them. A file that the user has overridden with a rollback is adopted too.
+        Its size and mtime must match its entry in `committed`, or our record. Inode and ctime are ignored
+        here: a volume may have other inodes after a restart, and we never stored them for a file that was
+        sent by `publish` or while `commits` was off. A file that the user has overridden with a rollback is
+        noted as committed too.
         """
         if not self._differs(name, file):
             return
         last, record = self.committed.get(name), self.listed(name)
-        known = set()
-        if last is not None and name not in self._seen:
-            known.add((last.signature.size, last.modified_ns))
-        # Without a note, or if no commit made the record, the record itself says which file was sent.
-        lacks_note = (last is None and name not in self._seen) or self._is_inherited(name, file)
-        if record is not None and (lacks_note or not is_committed(record)):
-            known.add((record.size, record.life.modified_ns))
-        is_known = (file.signature.size, file.modified_ns) in known
+        sizes_and_mtimes = set()
+        if last is not None and name not in self._seen:  # It was committed before the restart.
+            sizes_and_mtimes.add((last.signature.size, last.modified_ns))
+        # If `committed` lacks the file, or no commit made the record, the record says which file was sent.
+        lacks_entry = (last is None and name not in self._seen) or self._is_inherited(name, file)
+        if record is not None and (lacks_entry or not is_committed(record)):
+            sizes_and_mtimes.add((record.size, record.life.modified_ns))
+        is_known = (file.signature.size, file.modified_ns) in sizes_and_mtimes
         is_overridden = last is None and record is not None and _was_rolled_back(file, record)
         if (is_known or is_overridden) and not self.is_deleted(name):
             self.committed[name] = file
 
     def _is_inherited(self, name: str, file: FileState) -> bool:
-        """Return whether a file is as the first scan found it, and this data folder has never committed it.
+        """Return whether a file is *inherited*: unchanged since the first scan, and not in `committed`.
 
-        A container comes back with its checkpoints, and without its data folder. The records of those files
-        arrive after the first scan. With a token, they are under the name that this machine had before.
+        A container comes back with its checkpoints, but without the data folder that recorded its commits.
+        Peers send the records of those files only after the first scan. If the container joins with a token,
+        it has a new node name, so those records seem to be another author's.
         """
         return name not in self.committed and (self._first_scan or {}).get(name) == file
 
@@ -247,13 +253,17 @@ class Commits:
     def _is_lost(self, name: str) -> bool:
         """Return whether the cluster lacks a committed file, although no rule or command has ended it.
 
-        The next commit then includes it although it is unchanged. Either we have no record of it, or its name
-        was unlisted because this node was taken for gone, or no copy of its bytes is left.
+        The next commit then includes the file although it is unchanged. There are three cases:
+
+        - we have no record of it;
+        - this node was taken for gone, so it was retired, or another trainer ran `expire` on its files;
+        - no copy of its bytes is left.
         """
         record = self._record(name)
         if record is None:
             return True
         if unlisted := self._query.unlisted(record):
+            # "Cut off" means ended by another author. With `life.newest`, a retention rule allowed that.
             is_taken_for_gone = self._query.is_cut_off(record) and not (
                 record.withdrawn or record.life.newest
             )
@@ -261,6 +271,7 @@ class Commits:
         return not self._query.holds(record) and self._query.is_lost(record)
 
     def _is_protected(self, name: str) -> bool:
+        """Return whether a name stays listed when its file is deleted, because it is pinned or offloaded."""
         record = self.listed(name)
         return record is not None and is_protected(self._query, record)
 
@@ -312,16 +323,16 @@ class Commits:
         """Move the commits that can be signed now to `SIGNING`, and return them.
 
         The oldest commit of a scope is due when no signed one is in transit there. It is also due as soon as
-        a second commit of that scope waits behind it. The driver calls `signed`, `postponed` or `refused` for
-        each.
+        a second commit of that scope, which `add` could not merge, waits behind it. The driver must report
+        each outcome with `signed`, `postponed` or `refused`.
         """
         due = []
         for commit in self.waiting:
             first, *later = self.waiting_in(commit.scope)
             if commit is not first or commit.is_being_signed:
                 continue
-            is_full = any(other.scope == commit.scope for other in later)  # Commits must not pile up.
-            if is_full or not self.is_in_transit(commit.scope, now):
+            has_backlog = any(other.scope == commit.scope for other in later)  # Commits must not pile up.
+            if has_backlog or not self.is_in_transit(commit.scope, now):
                 commit.advance(Event.DUE)
                 due.append(commit)
         return due
@@ -334,8 +345,8 @@ class Commits:
     def earlier(self, commit: Commit) -> list[str]:
         """Return the files of earlier commits in this scope that no other machine has yet.
 
-        Those that `commit` overwrites or deletes are left out. Its records name the rest, so that no reader
-        gets this commit without them.
+        Files that `commit` overwrites or deletes are left out. The records of `commit` will name the returned
+        files as part of their save, so that no reader gets this commit without them.
         """
         names = (name for sent in self._sent_in(commit.scope) for name in sent.unsent)
         staying = (name for name in names if name not in commit.files and name not in commit.deleted)
@@ -345,8 +356,9 @@ class Commits:
         """Return the deleted names that must end first, because a file has become a folder or the reverse.
 
         For example, the file `last` and the file `last/model.pt` cannot both be listed. Each record comes
-        with the terms of its end.
+        with the `Life` to sign in its withdrawal.
         """
+        # Give every path a slash, so that the file `last` equals the folder `last/`.
         paths = {name.removesuffix("/") + "/" for name in commit.files}
         folders = {folder for name in commit.files for folder in folders_above(name)}
         deleted = commit.deleted.union(*(sent.deleted for sent in self.sent.values())).difference(
@@ -359,7 +371,7 @@ class Commits:
             if name.removesuffix("/") + "/" in taken or not paths.isdisjoint(folders_above(name))
         )
         records = filter(None, (self.listed(name) for name in names if not self._is_protected(name)))
-        return [(record, end_of(record, Replaced.BY_NOTHING, ())) for record in records]
+        return [(record, end_of(record, Replaced.BY_NOTHING, successors=())) for record in records]
 
     def signed(self, commit: Commit, now: float) -> None:
         """Note that all files of a commit have their records, and make it the `Sent` of its scope.
@@ -373,11 +385,12 @@ class Commits:
         for other in self._sent_in(commit.scope):
             # A name that was deleted and is now saved again must no longer end.
             other.deleted = {name: end for name, end in other.deleted.items() if name not in commit.files}
+        # Reinsert the scope, so that the latest is last.
         sent = self.sent[commit.scope] = self.sent.pop(commit.scope, Sent())
         sent.names, sent.unsent = names, dict.fromkeys(names)
         sent.signed_at = sent.moved_at = now
         records = filter(None, map(self.listed, commit.files))
-        # The new names. `since` is the sequence at which a name last ended, or 0.
+        # A name is new if this is its first version after `since`: the sequence at which it last ended, or 0.
         added = {record.name for record in records if record.sequence == record.life.since + 1}
         self._only_here = self._only_here.difference(commit.files) | added
         patterns = set(map(pattern_of, added))
@@ -420,8 +433,8 @@ class Commits:
     def destroyed_by(self, commit: Commit) -> set[str]:
         """Return the names that `commit` changes or deletes, and of which we have no private copy.
 
-        If the last commit had no room for a copy, the user's file had the only bytes. That version can no
-        longer be sent, so the caller must not wait for it to arrive.
+        The previous commit had no room to copy `model.pt`, and the program has now overwritten that file. The
+        previous version can no longer be sent, so the caller must not wait for it to arrive.
         """
         changed = commit.deleted.union(commit.files)
         return {name for name in changed if name not in self.committed or not self.committed[name].copy}
@@ -436,18 +449,19 @@ class Commits:
         return list(filter(None, (self.listed(name) for name in self.committed if overlaps(scope, name))))
 
     def poll_ends(self) -> list[tuple[Record, Life]]:
-        """Return the deleted names to end now, each with the terms of its end.
+        """Return the records of the deleted names to end now, each with the `Life` to sign in its withdrawal.
 
-        A name is returned again until its end is signed. This also forgets the deletions that are done or
-        void, and the scopes with nothing left to do, except the latest.
+        A name is returned again until its end is signed. This also forgets the deletions that are done or no
+        longer apply, and the finished scopes. The latest of those stays, because `status` reports it.
         """
         ends = [end for scope, sent in self.sent.items() for end in self._poll_scope(scope, sent)]
-        for scope in [scope for scope, sent in self.sent.items() if not (sent.unsent or sent.deleted)][:-1]:
+        finished = [scope for scope, sent in self.sent.items() if not (sent.unsent or sent.deleted)]
+        for scope in finished[:-1]:
             del self.sent[scope]
         return ends
 
     def _poll_scope(self, scope: str, sent: Sent) -> Iterator[tuple[Record, Life]]:
-        """Yield the ends that are due in one scope, and forget its deletions that are done or void.
+        """Yield the ends that are due in one scope, and forget deletions that are done or no longer apply.
 
         A deleted name ends once the scope's last commit has arrived, or at once if it never reached another
         machine. Nothing ends while a commit is being signed there, or if no file would remain.
@@ -455,7 +469,8 @@ class Commits:
         names = [name for name in sent.deleted if not sent.unsent or self._has_reached_nobody(name)]
         if not names or any(commit.is_being_signed for commit in self.waiting_in(scope)):
             return
-        # A reader removes a file once it has the successors. A commit that only deletes names what it leaves.
+        # An end names *successors*: the files that a reader must have before it removes the deleted one. They
+        # are the commit's files or, if the commit only deletes, the files that remain in the scope.
         staying = list(filter(None, map(self.listed, sent.names))) or self.records_in(scope)
         # A record has room to name only a few, so take the latest and largest.
         successors = nlargest(MAX_NAMED, staying, key=lambda record: (record.life.published_at, record.size))
@@ -481,27 +496,34 @@ class Commits:
         return name in self._only_here and not (self.is_copied(record) or self._query.is_pulled(record.root))
 
     def may_release_copy(self, record: Record) -> bool:
-        """Return whether the user's file can serve a version in place of the commit's copy.
+        """Return whether a version may be served from the user's file, so that its private copy can go.
 
-        A job deletes a step when it saves the next. If the only other holder is a rank that is lost in that
-        save, the job must resume from our copy. So the last two steps of several machines keep theirs.
+        Another machine must have the version. A file in a `joint_step` also needs two later steps to exist.
+        Say that the job deletes `step-5/` as it saves `step-6/`, and the only other holder of our file is one
+        of its machines, which dies in that save. The job must then resume from our private copy.
         """
         if not self.is_copied(record):
             return False
         if (step := self.joint_step(record)) is None:
             return True
-        return sum(other.time > step.time for other in self._query.steps.like(step.folder).values()) >= 2
+        later_steps = sum(other.time > step.time for other in self._query.steps.like(step.folder).values())
+        return later_steps >= 2
 
     def joint_step(self, record: Record) -> Step | None:
-        """Return the step that a file is in, if that is joint or lacks files of the one before; else None."""
+        """Return the *step* (a checkpoint folder, such as `step-5/`) of a file, if several machines save it.
+
+        A step that lacks files of the step before is returned too, since another machine may have yet to
+        commit its part. For any other file, the result is None.
+        """
         step = self._query.steps.of(record)
         return step if step is not None and (step.is_joint or step.lacks_files) else None
 
     def _awaits_other_machines(self, record: Record, successors: list[Record]) -> bool:
-        """Return whether a deleted share of a joint step must stay until a later step is fully copied.
+        """Return whether our deleted file of a `joint_step` must stay until a later step is fully replicated.
 
-        If each machine ended its share as soon as its own next one had arrived, the loss of one machine would
-        leave halves of two steps (rule 7 of `docs/mirrors.md`).
+        Machines A and B each save half of every step. Suppose that A ended its half of `step-5/` as soon as
+        its half of `step-6/` had arrived. If B then died before sending its own, neither step would be
+        complete (rule 7 of `docs/mirrors.md`). A file that is replaced within its own step does not wait.
         """
         step = self.joint_step(record)
         if step is None or any(new.name.startswith(step.folder) for new in successors):
@@ -536,7 +558,7 @@ class Commits:
         self.committed = _read_files(stored["committed"])
         for scope, row in stored["sent"].items():
             deleted = {name: (at, Replaced[how]) for name, (at, how) in row["deleted"].items()}
-            self.sent[scope] = Sent(row["names"], dict.fromkeys(row["names"]), deleted)
+            self.sent[scope] = Sent(row["names"], unsent=dict.fromkeys(row["names"]), deleted=deleted)
         for row in stored["waiting"]:
             self.waiting.append(
                 Commit(
@@ -549,9 +571,10 @@ class Commits:
             )
 
     def is_outdated(self, commit: Commit) -> bool:
-        """Return whether a restored commit is older than what a run without it has published since.
+        """Return whether we have published a newer version of any file since this restored commit was made.
 
-        The peer ran without `commits` meanwhile, or its data folder has come back from a backup.
+        The peer ran without `commits` meanwhile, or its data folder has come back from a backup. Signing the
+        commit now would replace the newer file with an older one.
         """
         ours = filter(None, map(self._record, commit.files))
         later = (record for record in ours if record.life.published_at > commit.made_at)
@@ -560,14 +583,16 @@ class Commits:
 
 def _is_file_of(record: Record, file: FileState) -> bool:
     """Return whether a record describes this file, judging by size and mtime."""
-    has_size = record.size == file.signature.size or bool(file.link_to)  # A link is made relative.
-    return has_size and record.life.modified_ns == file.modified_ns
+    # A symlink is published with a relative target, so its size may differ from the record's.
+    size_matches = record.size == file.signature.size or bool(file.link_to)
+    return size_matches and record.life.modified_ns == file.modified_ns
 
 
 def _was_rolled_back(file: FileState, record: Record) -> bool:
     """Return whether `record` is a rollback that was made after the file last changed.
 
-    The user rolls a bad model back, and then turns commits on. The first one must not send it again.
+    The user rolls a bad model back, and then turns commits on. The bad file is still in the folder, and the
+    first commit must not send it again.
     """
     return (
         is_rollback(record) and max(file.signature.ctime, file.modified_ns) < 10**6 * record.life.published_at

@@ -1,1 +1,4 @@
-"""Mirrors with `commits: true`: the driver of `folders/commits.py`. It imports nothing that observes."""
+"""Shared folders with `commits: true`: the I/O for the decisions of `folders/commits.py`.
+
+The program says when its save is complete, so this package imports none of the code that guesses that.
+"""

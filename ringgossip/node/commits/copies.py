@@ -1,10 +1,11 @@
-"""What one mirror keeps in `commits/` of the data folder: its journal, and private copies of committed files.
+"""The journal and the private file copies of one shared folder, kept in `commits/` of the data folder.
 
 When `commit` returns, the program may overwrite its files, although no other node may have them yet. So the
 commit copies them first, as reflinks where possible. The *journal* is a JSON file with the state of the
 commits, from which a restarted peer goes on.
 
-The store serves such a copy as it does a user's file, so only `tidy` deletes one. Everything here blocks.
+The store sends such a copy to other nodes, but treats it as a user's file and never deletes it: `tidy` does.
+Everything here blocks.
 """
 
 import errno
@@ -34,7 +35,7 @@ from ringgossip.storage.published.opening import open_source
 from ringgossip.storage.store import Store
 
 COMMITS: Final = "commits"  # the subfolder of the data folder
-PREFIX_BYTES: Final = 4  # A copy is named after its commit, in hex, its number there, and its file.
+PREFIX_BYTES: Final = 4  # random, for each commit. A copy is named `{prefix in hex}-{number}-{file name}`.
 _ATTEMPTS: Final = 3  # to copy a file that is rewritten all the time, such as a heartbeat
 
 
@@ -61,8 +62,9 @@ class Copies:
     def make(self, files: Mapping[str, FileState], prefix: str, first: int = 0) -> dict[str, FileState]:
         """Copy files durably, and return the state that each copy has. Also raises `ArtifactRefused`.
 
-        A file that does not fit gets no `copy`. One that has vanished since the scan is left out. To complete
-        a result, pass it again, with a `first` number that no copy has.
+        The copies are numbered from `first`. A file that has vanished since the scan is left out. A file that
+        does not fit is returned with an empty `copy`. To retry those after making room, pass the result as
+        `files`, with a `first` above all numbers used so far.
         """
         if not self.folder.exists():
             self.folder.mkdir(parents=True, exist_ok=True)
@@ -110,7 +112,8 @@ class Copies:
             # A plain copy could be torn, or lack what is in the WAL, so SQLite makes this one.
             self._require_room(size_with_wal(source), spare)
             _back_up(source, target)
-            # Its bytes differ from the user's file. The flag keeps that from being served in its place.
+            # The backup's bytes differ from the user's file. As for a growing log, this flag makes the store
+            # go on sending the copy, and never switch to the user's file.
             file = file._replace(is_growing=True)
         else:
             return self._copy_file(source, target, spare)
@@ -128,7 +131,7 @@ class Copies:
                 fd, before = open_source(source, self._share.folder)
                 stack.callback(os.close, fd)
                 copy = stack.enter_context(target.open("wb", buffering=0)).fileno()
-                # A reflink needs no room. It includes what was appended since `before`, so cut that off.
+                # A reflink needs no room. It includes any bytes appended since `before`, so truncate it.
                 if clone(fd, copy):
                     os.ftruncate(copy, before.size)
                 else:
@@ -142,7 +145,7 @@ class Copies:
         raise ArtifactRefused(f"{source} is being rewritten: commit when its writer is done")
 
     def _copy_folder(self, source: Path, target: Path, spare: int) -> FileState:
-        # One state for the whole folder; None if no file is left in it.
+        """Copy a folder that is published as a single artifact, and return its state before the copy."""
         before = folder_state(self._share, source)
         if before is None:
             raise ArtifactRefused(f"{source} is being deleted: commit when that is done")
@@ -158,7 +161,8 @@ class Copies:
     def _require_room(self, size: int, spare: int) -> None:
         """Raise `ENOSPC` unless `size` bytes fit and leave `spare` bytes for the program's next save.
 
-        A file below 1 % of `spare` only has to fit. A log, say, is no danger to that save, and needs a copy.
+        A file below 1 % of `spare` only has to fit. A small log, say, hardly takes room from that save, and
+        needs a copy because the program goes on writing it.
         """
         is_small = size * 100 < spare
         if size + (0 if is_small else spare) > self._store.room():
@@ -182,23 +186,24 @@ class Copies:
         return []
 
     def tidy(self, names: Collection[str]) -> None:
-        """Delete those of these copies that no version is served from."""
+        """Delete the named copies, except those from which the store still serves a version."""
         for path in self._store.release_sources(self._share.kind, {self.folder / name for name in names}):
             remove_all(path)
 
 
 def of_other_entries(data: Path, ours: Collection[Path]) -> list[Path]:
-    """Return the folders with copies that no entry of this run looks after."""
+    """Return the folders that have copies, except `ours`, which belong to the current `share:` entries."""
     return sorted({copy.parent for copy in (data / COMMITS).glob("*/*")}.difference(ours))
 
 
 def _may_be_open(database: Path) -> bool:
+    """Return whether a program may be writing a database. Unknown (`has_writer` is None) counts as yes."""
     has_journal = any(os.path.lexists(f"{database.resolve()}{suffix}") for suffix in JOURNAL_SUFFIXES)
     return has_journal or has_writer(database) is not False
 
 
 def _back_up(database: Path, target: Path) -> None:
-    """Copy a committed state of a database, such as that of a sweep beside its checkpoints."""
+    """Copy an SQLite database as of its last transaction, even while a program has it open."""
     try:
         with closing(open_reading(database)) as source, closing(sqlite3.connect(target)) as copy:
             source.execute("BEGIN")  # `backup` itself would wait for a lock without a timeout.

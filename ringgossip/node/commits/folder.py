@@ -1,7 +1,7 @@
-"""One mirror with `commits: true`: carry out `commit`, and scan for what is uncommitted.
+"""One shared folder with `commits: true`: carry out `commit`, and scan for uncommitted changes.
 
-The program calls `commit` when its checkpoint is complete. A *scope* is what one commit covers: a subfolder
-with its slash, or the empty string for the whole mirror. A commit
+A trainer that shares `checkpoints` finishes a save, and runs `ringgossip commit checkpoints/run-1`. The
+*scope* of that commit is `run-1/`; the scope of the whole folder is the empty string. A commit
 
 - scans its scope for changes;
 - makes *private copies* of the changed files, so that the program may overwrite them;
@@ -43,10 +43,11 @@ from ringgossip.storage.delivery.contents import begins_with
 from ringgossip.storage.files.disk import free_bytes, store_error
 from ringgossip.storage.published.sources import is_missing
 
+_WHOLE_FOLDER: Final = ""  # as a scope, or as a name relative to the shared folder
 _SCAN_INTERVAL: Final = 1.0
 _MAX_SCAN_DUTY: Final = 0.05
 _MAX_PAUSE: Final = 30.0
-_ROOM_TIMEOUT: Final = 10.0  # The history frees space only at the next check of the disk.
+_ROOM_TIMEOUT: Final = 10.0  # Old versions are evicted to make room only at the next check of the disk.
 _NOT_COMMITTED: Final = "it has changed since the last commit"
 _LEFTOVER: Final = "it is from before the start, and the cluster has a later version; to send it, touch it"
 
@@ -55,7 +56,8 @@ class Done(NamedTuple):
     """What one call has committed."""
 
     commit: Commit
-    records: Callable[[], list[Record] | None]  # what a holder of that commit has; None until it is signed
+    # Returns the versions that another node needs to hold this commit; None while the commit is unsigned.
+    records: Callable[[], list[Record] | None]
     warnings: list[str]
 
 
@@ -85,9 +87,9 @@ class CommittedFolder:
         self._restored = trio.Event()
         self._scanning = trio.Lock()  # An older scan must not be processed after a newer one.
         self._turns: dict[trio.Event, str] = {}  # the scopes of the calls in progress
-        self._delivered: dict[str, Signature] = {}
-        self._grown: dict[Record, bool] = {}  # whether a longer file begins with this version
-        self._is_tight = False
+        self._delivered: dict[str, Signature] = {}  # the cache of `_is_delivered`
+        self._grown: dict[Record, bool] = {}  # for a version whose file is now longer: was it appended to?
+        self._is_tight = False  # The disk has been short of space: see `_close_files_if_tight`.
 
     async def run(self) -> None:
         """Send commits, and scan, until cancelled."""
@@ -143,7 +145,8 @@ class CommittedFolder:
         """Scan, copy, store and sign one commit. The caller holds the scope's turn."""
         commits, top = self._commits, self.share.folder
         listing, commit = await self._scan(scope)
-        # A write in the same tick of the file system's clock would leave a file's signature as it is.
+        # Scans notice a change by the file's signature (size, times and inode). A rewrite within one tick of
+        # the file system's clock would not show, so do not return to the program before the next tick.
         next_tick = (
             trio.current_time()
             + max((file.signature.tick for file in commit.files.values()), default=0) / 1e9
@@ -157,30 +160,34 @@ class CommittedFolder:
                 f"{top / scope} is empty, so nothing is deleted elsewhere: {self.report.expire_remedy}"
             )
         if not (commit.files or commit.deleted):
+            # Nothing has changed, but the caller may still wait for replicas of the earlier commits.
             return Done(
                 commit, lambda: None if commits.waiting_in(scope) else self._current_in(scope), warnings
             )
-        # Make room: delete the copies that earlier commits no longer need. Those with our prefix are spared.
+        # Make room: delete the private copies that earlier commits no longer need.
         await self.sender.tidy()
         with self.sender.new_prefix() as prefix:
             commit.files = await self._copy(commit.files, prefix, deadline)
             lacks_room = not all(file.copy for file in commit.files.values())
-            if lacks_room:  # The last commit must not give way to one that may fail.
-                # Do not wait for its files that had no copy and have changed since: their bytes are gone.
-                await self._await_copy(scope, deadline, "nothing is committed", commits.destroyed_by(commit))
+            if lacks_room:
+                # Without private copies this commit may be lost, so let the previous one reach another
+                # machine first. Skip its files that had no copy and have changed since: their bytes are gone.
+                destroyed = commits.destroyed_by(commit)
+                await self._await_replicas(scope, deadline, "nothing is committed", but=destroyed)
             # Keep this call's own changes for the result, since a later commit may be merged into `commit`.
             changes = Commit(scope, dict(commit.files), set(commit.deleted))
-            # A holder also needs the files of unsigned commits, and of signed ones that only we have.
+            # To hold this commit, a node also needs the files of the earlier commits that are unsigned, or
+            # have reached no other machine.
             names = [*commit.files, *(name for last in commits.waiting_in(scope) for name in last.files)]
             names += commits.earlier(commit)
             # Check and store it. `joined` is this commit, or the waiting one that it was merged into.
             joined = await self.sender.accept(commit)
         await self._scanners.call(
-            partial(self._note_size, sum(file.signature.size for file in changes.files.values()))
+            partial(self._close_files_if_tight, sum(file.signature.size for file in changes.files.values()))
         )
         await self._await_signing(joined, deadline)
         if lacks_room:
-            await self._await_copy(scope, deadline, "the commit is lost if you change its files now")
+            await self._await_replicas(scope, deadline, "the commit is lost if you change its files now")
         await trio.sleep_until(next_tick)
         self.report.committed(changes)
 
@@ -207,8 +214,8 @@ class CommittedFolder:
     async def _copy(self, files: dict[str, FileState], prefix: str, deadline: float) -> dict[str, FileState]:
         """Make the private copies, and return the files' states. One that does not fit has no `copy`.
 
-        If space is short, ask the store to evict old versions from its history, wait for that, and try once
-        more. That comes second because a reflink needs no space.
+        If space is short, ask the store to evict old versions, wait for that, and try once more. Nothing is
+        evicted before the first attempt, because reflinks may succeed without any space.
         """
         copies, store, call = self.sender.copies, self._engine.store, self._readers.call
         copied = await call(partial(copies.make, files, prefix))
@@ -220,7 +227,7 @@ class CommittedFolder:
         with trio.move_on_at(min(deadline, trio.current_time() + _ROOM_TIMEOUT)):
             while await call(store.room) < needed:
                 await trio.sleep(POLL)
-        return await call(partial(copies.make, copied, prefix, len(files)))
+        return await call(partial(copies.make, copied, prefix, first=len(files)))
 
     def _require_possible(self, listing: Listing, commit: Commit) -> None:
         """Raise `ArtifactRefused` for an unreadable file, too many changes, or a name we may not publish."""
@@ -239,7 +246,7 @@ class CommittedFolder:
                 )
 
     async def _await_signing(self, commit: Commit, deadline: float) -> None:
-        """Wait for the records of a commit, unless it follows one that is in transit.
+        """Wait while a commit is being signed. Return at once if it is queued behind an earlier commit.
 
         Returns at `deadline` too, since the commit is stored. Raises `OperationFailed` if signing has failed.
         """
@@ -251,7 +258,7 @@ class CommittedFolder:
             fate = "is stored, but cannot be sent yet" if commit in self._commits.waiting else "has failed"
             raise OperationFailed(f"the commit of {self.share.folder / commit.scope} {fate}: {why}")
 
-    async def _await_copy(
+    async def _await_replicas(
         self, scope: str, deadline: float, consequence: str, but: Collection[str] = ()
     ) -> None:
         """Wait until other machines have all that was committed in a scope, except the names in `but`.
@@ -269,7 +276,7 @@ class CommittedFolder:
             f"has taken it, so {consequence}: free space, start a node that takes it, or raise --timeout"
         )
 
-    def _note_size(self, size: int) -> None:
+    def _close_files_if_tight(self, size: int) -> None:
         """Stop keeping this folder's files open if less than twice a commit's `size` is free. Blocks.
 
         A program may delete one checkpoint to make room for the next. That frees nothing while we have its
@@ -283,30 +290,36 @@ class CommittedFolder:
     # --- scans ------------------------------------------------------------------------------------
 
     async def _scan(self, scope: str) -> tuple[Listing, Commit]:
-        """Scan a scope, and return what is there and what a commit would contain now.
+        """Scan a scope, and return its listing and the commit that its changes would make now.
 
-        The commit leaves out what `deliver:` has put there, and outdated files from before the start.
+        The commit leaves out the files that `deliver:` has put there. It also leaves out *leftovers*: files
+        from before this peer's start, of which the cluster has a later version.
         """
         await self._restored.wait()
         share = self.share
         listed = list(self._query.listed(share.kind))
         # A folder that is already listed as a single artifact stays one.
-        whole = {record.name for record in listed if record.is_folder}
-        single = {record.name for record in listed if not record.is_folder}
+        listed_folders = {record.name for record in listed if record.is_folder}
+        listed_files = {record.name for record in listed if not record.is_folder}
         all_take_links = self._query.all_members_take_symlinks()
 
         def is_sent_as_link(name: str) -> bool:
             """Return whether a symlink to a folder is sent as a link, and not as a copy of that folder.
 
-            A listed name keeps its form: a reader with 0.7.0 stalls if `last` becomes `last/`.
+            A new link among models is sent as a link if all members support that. A listed name keeps its
+            form: a reader with release 0.7.0 stalls if the link `last` becomes the folder `last/`.
             """
-            return share.kind == "models" and f"{name}/" not in whole and (all_take_links or name in single)
+            return (
+                share.kind == "models"
+                and f"{name}/" not in listed_folders
+                and (all_take_links or name in listed_files)
+            )
 
         scan = partial(
             list_scope,
             share,
             scope,
-            whole=whole,
+            whole=listed_folders,
             is_sent_as_link=is_sent_as_link,
             is_delivered=self._deliveries.knows,
         )
@@ -329,7 +342,7 @@ class CommittedFolder:
     async def _is_delivered(self, top: Path, name: str, file: FileState) -> bool:
         """Return whether `deliver:` has put this file here, and it is unmodified. A yes is cached.
 
-        A symlink that the program has made is its own, and is committed even if it leads to a delivery.
+        A symlink that the program has made is not delivered, even if its target is. So it is committed.
         """
         if self._delivered.get(name) != file.signature and await self._deliveries.owns(top / name):
             self._delivered[name] = file.signature
@@ -343,7 +356,7 @@ class CommittedFolder:
         """
         top = self.share.folder
         try:
-            listing, changes = await self._scan("")
+            listing, changes = await self._scan(_WHOLE_FOLDER)
         except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
             self._skipped.update(self, {str(top): f"{UNREADABLE_FOLDER}: {reason(error)}"})
             self.report.unreadable(is_missing=isinstance(error, FileNotFoundError))
@@ -367,7 +380,8 @@ class CommittedFolder:
         self._grown = await self._scanners.call(partial(self._compare, longer, self._grown)) if longer else {}
         for record in filter(self._grown.get, self._grown):
             del changes.files[record.name]
-        # The listed names, ours or a lost trainer's, that this folder lacks. Another share may have them.
+        # The names that we or a dead trainer have listed, and that this folder lacks. They are reported only
+        # if no other shared folder has them.
         absent = self.report.absent(listing, trio.current_time())
         self.report.scanned(
             listing, changes, await self._scanners.call(partial(self._in_no_folder, absent)) if absent else []
@@ -389,7 +403,8 @@ class CommittedFolder:
     def _in_no_folder(self, records: list[Record]) -> list[Record]:
         """Return the records whose files are in no shared folder of this kind. Blocks.
 
-        Those that were published from another entry's folder are left out, since it may only be unmounted.
+        A file that was published from another `share:` entry's folder is never returned, because that folder
+        may only be unmounted.
         """
         others = [
             entry.folder.absolute() for entry in self._engine.config.share if entry.kind == self.share.kind
@@ -409,14 +424,14 @@ class CommittedFolder:
     # --- for the other verbs: see `node/sharing/shares.py` ----------------------------------------
 
     async def flush(self, deadline: float) -> list[Path]:
-        """Wait until all commits are signed, or until `deadline`; return the paths that would stay behind.
+        """Wait until all commits are signed, or until `deadline`; return the paths that remain unpublished.
 
         These are the uncommitted changes, the skipped files, and the unsigned or failed commits. If not even
         the scan finishes in time, the folder itself is among them.
         """
-        names = {""}
+        names = {_WHOLE_FOLDER}
         with trio.move_on_at(deadline):
-            async with self._turn(""):
+            async with self._turn(_WHOLE_FOLDER):
                 await self.judged()
             names = self.report.unsent()
             while self._commits.waiting:
@@ -430,7 +445,7 @@ class CommittedFolder:
         await self.next_scan()
 
     async def end_replaced(self) -> None:
-        """End the deleted names of the commits that have just arrived."""
+        """End the names that commits have deleted, if other machines have those commits' files by now."""
         self._commits.recount(trio.current_time())
         self.sender.end(self._commits.poll_ends())
 
@@ -439,11 +454,11 @@ class CommittedFolder:
         await self.commit(name, deadline)
 
     def why_withheld(self, name: str) -> str:
-        """Return why a file is not its last version; empty if it is."""
+        """Return why a file's present content is not being sent; empty if it has no uncommitted change."""
         return _NOT_COMMITTED if name in self.report.changes.files else ""
 
     def cut_names(self) -> dict[str, str]:
-        """Return name -> reason for the files that may be of an interrupted save."""
+        """Return name -> reason for all uncommitted files: an interrupted save may have truncated them."""
         return dict.fromkeys(self.report.changes.files, "it is not committed")
 
     def last_good(self) -> list[Record]:
@@ -457,11 +472,12 @@ class CommittedFolder:
     def needs_copy(self, record: Record) -> bool:
         """Return whether to keep our copy of a deleted file even if another node has one.
 
-        We do for our part of a checkpoint that several machines save. The other holder may be one of them,
-        and be lost before it has sent its part of the next checkpoint. The job then needs this one.
+        We do for our part of a checkpoint that several machines save. Say that the other holder of our part
+        of `step-5/` is one of those machines, and dies before it has sent its own part of `step-6/`. The job
+        must then resume from `step-5/`, and needs our copy.
         """
         return self._commits.is_deleted(record.name) and self._commits.joint_step(record) is not None
 
     def expirable(self) -> list[Record]:
-        """Return what the command `expire` ends."""
+        """Return the records that the command `expire` ends: the listed names that this folder lacks."""
         return self.report.lacking()

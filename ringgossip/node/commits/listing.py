@@ -1,8 +1,10 @@
-"""List what a commit covers, as it is now. Everything here blocks.
+"""List the files that a commit covers, as they are now. Everything here blocks.
 
-A *scope* is what one commit covers: a subfolder with its slash, or the empty string for the whole mirror.
-Most files are listed singly. A subfolder that is published as *one version*, with all its files as a single
-artifact, is listed under its name with a slash.
+A trainer shares `checkpoints`, its *mirror*, and runs `ringgossip commit checkpoints/run-1`. The *scope* of
+that commit is `run-1/`. The scope of the whole mirror is the empty string.
+
+Most files are listed singly, as `run-1/step-100/model.pt`. A subfolder can instead be published as *one
+version*, with all its files as a single artifact. It is then listed with a slash, as `run-1/step-100/`.
 """
 
 import os
@@ -26,12 +28,12 @@ class Listing(NamedTuple):
 
     top: Path  # the mirror, with symlinks resolved
     files: dict[str, FileState]
-    skipped: dict[str, str]  # name -> why it can never travel, such as a link out of the folder
-    unreadable: dict[str, str]  # name -> reason. No commit is whole without these.
+    skipped: dict[str, str]  # name -> why commits leave it out, such as a link out of the folder
+    unreadable: dict[str, str]  # name -> reason. Any of these makes the commit fail.
 
 
 def scope_of(share: ShareFolder, path: Path) -> str | None:
-    """Return a folder's path in a mirror, with its slash; None if it is outside or excluded."""
+    """Return the scope of the folder at `path`; None if it is outside the mirror or excluded."""
     top, real = Path(os.path.realpath(share.folder)), Path(os.path.realpath(path))
     if not real.is_relative_to(top):
         return None
@@ -49,28 +51,37 @@ def list_scope(
 ) -> Listing:
     """Scan a scope. Raises `OSError` if the mirror cannot be read.
 
-    The folders in `whole` stay one version each. A symlink to a folder is sent as a link, or as a copy.
+    `whole` has the subfolders that are already published as one version; they keep that form. For a symlink
+    to a folder, `is_sent_as_link` chooses between listing the link and listing a copy of that folder.
+    `is_delivered` recognises the symlinks that `deliver:` has made, which are ignored.
     """
     folders: list[str] = []
     skipped: dict[str, str] = {}
     left_out: dict[str, str] = {}
 
-    def is_not_entered(top: Path, path: str, changed: int) -> bool:
+    def is_not_entered(top: Path, path: str, parent_mtime: int) -> bool:
         """Return whether the scan skips a subfolder, and collect those that are one version in `folders`."""
         if not overlaps(scope, f"{path}/"):
             return True
-        # `selects_folder`: the setting `folders` names it.
+        # It is one version already, or the setting `folders:` makes it one.
         is_whole = f"{path}/" in whole or share.selects_folder(path)
         if is_whole:
             folders.append(path)
         return is_whole
 
     # As it is consumed, the scan fills `skipped` with what cannot be published, and `left_out` with folders
-    # that are empty or symlinks. It ignores the links that `deliver:` has made.
-    scan = scan_folder(share, None, skipped, is_delivered, is_not_entered, left_out)
+    # that are empty or symlinks.
+    scan = scan_folder(
+        share,
+        renamed=None,
+        skipped=skipped,
+        is_delivered=is_delivered,
+        take_whole=is_not_entered,
+        left_out=left_out,
+    )
     files = {name: FileState(found, max(0, found.mtime)) for name, found in scan if overlaps(scope, name)}
-    listing = Listing(share.folder.resolve(), files, {}, {})
-    # `selected_among` drops the folders that hide no file of this entry, such as `lost+found`.
+    listing = Listing(share.folder.resolve(), files, skipped={}, unreadable={})
+    # `selected_among` drops the folders and links with nothing to share in them, such as `lost+found`.
     for name in selected_among(share, (name for name in skipped if overlaps(scope, f"{name}/"))):
         # A bad link or an invalid name (the check returns why) only warns. Anything else fails the commit.
         is_unreadable = not ((listing.top / name).is_symlink() or check_artifact_name(name))
@@ -83,7 +94,8 @@ def list_scope(
             elif path in links and is_sent_as_link(path):
                 _add_link(share, listing, path)
             elif path in links and (KINDS[share.kind].live or share.exclude):
-                listing.skipped[path] = LINKED_FOLDER  # A copy would contain the excluded files.
+                # A copy would contain the excluded files. Nor is one made for `live` kinds, such as logs.
+                listing.skipped[path] = LINKED_FOLDER
             elif state := folder_state(share, listing.top / path):
                 files[f"{path}/"] = state
         except (OSError, ArtifactRefused) as error:

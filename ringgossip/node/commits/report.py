@@ -1,13 +1,15 @@
-"""What `status` says about a mirror with commits, as of its last scan. It does no I/O.
+"""What `status` says about a shared folder with `commits: true`, as of its last scan. It does no I/O.
 
-Such a mirror sends only what the program commits. So the folder can differ from the cluster in three ways: it
-has uncommitted changes, a commit is waiting or has failed, or it lacks files whose names are still *listed*
-in the cluster's catalog. A *lost trainer* is an author that is no longer a living member.
+Such a folder sends only the changes that the program commits. So it can differ from the cluster in four ways:
 
-`commits.waiting` has the commits that are stored, but not yet *signed* (published). `commits.sent` has the
-last signed one of each *scope*, the folder that a commit covers, with the latest last. A commit is *in
-transit* while a node downloads its first copy. The names that it has `deleted` stay listed until another
-machine has its files, their *successors*.
+- A trainer has saved `step-200.pt`, and has not committed it (`Report.changes`).
+- The commit is stored but not yet *signed*, which means published (`commits.waiting`), or it has failed. It
+  waits while the commit before it is *in transit*: another node is downloading the first replica.
+- The commit is signed (`commits.sent`), and deletes `step-100.pt`. That name stays *listed* in the cluster's
+  catalog until another machine has its *successor*, `step-200.pt`.
+- `step-50.pt` vanished while the peer was down. It stays listed, because no commit deletes it.
+
+A *scope* is the subfolder that a commit covers, or the empty string for the whole folder.
 """
 
 import shlex
@@ -26,6 +28,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.problems import Problem, problem
 
+_WHOLE_FOLDER: Final = ""  # as a scope, or as a name relative to the shared folder
 _MAX_NAMES: Final = 20
 _REPORT_AFTER: Final = 60.0  # seconds for which a committed deletion may wait unreported
 
@@ -45,16 +48,19 @@ class Report:
         self.expire_remedy = (
             f"`ringgossip expire {self._quoted}` deletes the last copies of all that it lacks"
         )
-        self.changes = Commit("", {}, set())  # without the files that have only grown
+        # The uncommitted changes, without the files that were only appended to.
+        self.changes = Commit(_WHOLE_FOLDER, files={}, deleted=set())
         self._skipped: list[str] = []
         self._lacking: list[Record] = []
         self._has_had_folder = False
 
     def absent(self, listing: Listing, now: float) -> list[Record]:
-        """Return the mirrored and selected names that a scan lacks: ours, and those of lost trainers.
+        """Return the listed records whose files belong in this folder, but are not in `listing`.
 
-        A lost trainer's model is included only if its path differs from one in this folder just in numbers or
-        ids.
+        A file belongs here if the `share:` entry selects its name, and it was published from a mirror (a
+        folder whose deletions are replicated). Its author must be this node, or a trainer that is no longer
+        alive. Such a trainer's `step-50.pt` is included only if this folder has a model whose path differs
+        just in numbers or ids, such as `step-200.pt`.
         """
         selection = selection_of(self._share)
         patterns = set(map(pattern_of, listing.files)) if self._share.kind == "models" else set()
@@ -78,18 +84,18 @@ class Report:
         self._has_had_folder = True
 
     def unreadable(self, *, is_missing: bool) -> None:
-        """Note a failed scan, so that a drain fails for the whole folder (the name "").
+        """Note a failed scan, so that a drain fails for the whole folder.
 
-        A folder that no scan has ever found is no failure. One that has vanished is: it may have been
-        renamed, with new files in it.
+        If the folder is missing and no scan has ever found it, the drain does not fail. If it has vanished,
+        the drain does: the user may have renamed the folder, with unsent files in it.
         """
-        self._skipped = [] if is_missing and not self._has_had_folder else [""]
+        self._skipped = [] if is_missing and not self._has_had_folder else [_WHOLE_FOLDER]
         self._lacking = []
 
     def committed(self, commit: Commit) -> None:
-        """Stop listing these changes, without waiting for the next scan."""
+        """Stop reporting a commit's changes as uncommitted, without waiting for the next scan."""
         files = {name: file for name, file in self.changes.files.items() if name not in commit.files}
-        self.changes = Commit("", files, self.changes.deleted - commit.deleted)
+        self.changes = Commit(_WHOLE_FOLDER, files, self.changes.deleted - commit.deleted)
 
     def unsent(self) -> set[str]:
         """Return the names for which a drain fails."""
@@ -98,17 +104,23 @@ class Report:
     def lacking(self) -> list[Record]:
         """Return the listed names that the folder lacks, unless they are pinned or offloaded."""
         query = self._query
+        # Leave out the records that were replaced or unlisted since the scan.
         listed = (old for old in self._lacking if query.record(old.key) == old and not query.unlisted(old))
         return [record for record in listed if not is_protected(query, record)]
 
     def to_json(self, now: float) -> dict[str, Any]:
-        """Return this folder's entry in `saves` of `status`."""
+        """Return this folder's entry in `saves` of `status`.
+
+        `last` is the latest signed commit that still has listed files, `waiting` the oldest unsigned commit,
+        and `uncommitted` the changes that are in no commit. Each is None if there is no such thing.
+        """
         commits = self._commits
         found: dict[str, Any] = dict.fromkeys(("last", "waiting", "uncommitted"))
-        sent = (
+        # `commits.sent` has the last signed commit of each scope, with the latest at the end.
+        records_per_commit = (
             list(filter(None, map(commits.listed, last.names))) for last in reversed(commits.sent.values())
         )
-        if records := next(filter(None, sent), None):
+        if records := next(filter(None, records_per_commit), None):
             signed_at = max(record.life.published_at for record in records) / 1000
             found["last"] = _names([record.name for record in records]) | {
                 "size": sum(record.size for record in records),
@@ -127,7 +139,7 @@ class Report:
         return found
 
     def problems(self, now: float) -> Iterator[Problem]:
-        """Yield the commits that have failed since they returned, and the names that stay without a file."""
+        """Yield a problem for each accepted commit that failed to be signed, and for names without a file."""
         folder, commits = self._share.folder, self._commits
         for scope, why in self._failures.items():
             yield problem(

@@ -1,10 +1,11 @@
-"""Take a commit from its copies to other machines: check, store and sign it, and end what it has deleted.
+"""Check, store and publish the commits of one shared folder, and replicate their deletions.
 
-A commit comes here with *private copies* of its files. It is *stored* in a journal, so that it outlasts a
-restart, and then *signed*: each file gets a record, and other nodes can download it. Once they have it, the
-names that it has deleted *end*: they expire on all nodes. `Commits` decides when each step is due.
+A trainer saves `step-200.pt`, deletes `step-100.pt`, and commits. The commit comes here with a *private copy*
+of the new file, so that the trainer may overwrite the original. It is *stored* in a journal, to outlast a
+restart, and then *signed*: each file gets a record, and other nodes can download it. Once another machine has
+`step-200.pt`, the name `step-100.pt` *ends*: it expires on all nodes. `Commits` decides when each is due.
 
-A *scope* is what one commit covers: a subfolder with its slash, or the empty string for the whole mirror.
+A *scope* is what one commit covers: a subfolder with its slash, or the empty string for the whole folder.
 """
 
 import math
@@ -36,8 +37,9 @@ from ringgossip.storage.published.prepared import Prepared
 
 POLL: Final = 0.05  # seconds, while a commit is on its way
 _SLOW_POLL: Final = 0.5  # while it waits for a node that takes it
-_MAX_DUTY: Final = 0.05  # Each poll may visit all files of a commit.
+_MAX_DUTY: Final = 0.05  # the most of our time that polls may take; each may visit all files of a commit
 _RETRY: Final = 5.0
+_WHOLE_FOLDER: Final = ""  # as a scope
 
 
 class Sender:
@@ -55,12 +57,13 @@ class Sender:
         self._workers = workers
         self._journal = trio.Lock()  # No commit is signed while it is being stored.
         self._wake = trio.Event()
+        # The commits for `run` to sign, each with those of its files that are hashed already, by name.
         self._due: list[tuple[Commit, Mapping[str, Prepared]]] = []
-        self._being_copied: set[str] = set()  # prefixes
-        self._restored: list[Commit] = []
+        self._being_copied: set[str] = set()  # see `new_prefix`
+        self._restored: list[Commit] = []  # the unsigned commits that the journal had at the start
 
     async def restore(self) -> None:
-        """Load the journal. Without it, records show which files are committed."""
+        """Load the journal. If it is missing or unreadable, scans find committed files by their records."""
         try:
             if (stored := await self._workers.call(self.copies.read_journal)) is not None:
                 self._commits.restore(stored)
@@ -74,7 +77,7 @@ class Sender:
 
     @contextmanager
     def new_prefix(self) -> Iterator[str]:
-        """Yield a prefix for copies, which `tidy` spares during the block."""
+        """Yield a prefix for the names of one commit's copies. `tidy` spares those during the block."""
         self._being_copied.add(prefix := os.urandom(PREFIX_BYTES).hex())
         try:
             yield prefix
@@ -109,10 +112,12 @@ class Sender:
                     self.failures.pop(commit.scope, None)
                     self._wake.set()
                     await self._store_or_refuse(commit)
-                    # A commit that has to wait is read again, because the store limits its unsigned files.
                     for due in commits.take_due(trio.current_time()):
-                        # What is handed over leaves `read`, so that it is not discarded below.
-                        files, read = (read, []) if due is commit and is_first else ([], read)
+                        # Hand the hashed files to `run`, and empty `read` so that they are not discarded. A
+                        # commit that has to wait is hashed again later, because the store limits how many
+                        # unsigned files it holds.
+                        is_due_at_once = due is commit and is_first
+                        files, read = (read, []) if is_due_at_once else ([], read)
                         self._due.append(
                             (due, {file.name: file for file in files if isinstance(file, Prepared)})
                         )
@@ -147,17 +152,21 @@ class Sender:
     def _expectation(self, name: str, file: FileState) -> Expectation | None:
         """Return what the check for a truncated model compares this file with; None to skip that check.
 
-        It is skipped for a file that is still open, unless that is named like a checkpoint: a compressed log
-        lacks its end for as long as it is open.
+        The check is skipped for a file that is still open, unless its name is that of a checkpoint. A
+        compressed log, for example, looks truncated until it is closed.
         """
         if self._share.kind != "models" or (file.is_growing and not has_checkpoint_suffix(name)):
             return None
-        is_compared = file.signature.size and not name.endswith("/")  # The program means its empty files.
+        # An empty file is not compared with its last version: the program has committed it on purpose.
+        is_compared = file.signature.size and not name.endswith("/")
         before = self._engine.core.query.latest("models", name) if is_compared else None
         return Expectation(name, before, is_checkpoint=False)
 
     def _raise_first(self, batch: Sequence[Publication], outcomes: Sequence[object]) -> None:
-        """Raise the cause of a failure, with the user's path in place of that of its copy."""
+        """Raise the first error among `outcomes`, if any, with the user's path in place of the copy's.
+
+        When one file fails, the others of its batch get `Unfinished`. So any other error takes precedence.
+        """
         failed = [(what, error) for what, error in zip(batch, outcomes) if isinstance(error, Exception)]
         if failed:
             what, error = min(failed, key=lambda pair: isinstance(pair[1], Unfinished))
@@ -181,13 +190,13 @@ class Sender:
                     self._due += [(commit, {}) for commit in commits.take_due(now)]
                 while self._due:
                     nursery.start_soon(self._sign, *self._due.pop(0))
-                pause = POLL if commits.is_in_transit("", now) else _SLOW_POLL
+                pause = POLL if commits.is_in_transit(_WHOLE_FOLDER, now) else _SLOW_POLL
                 pause = max(pause, (trio.current_time() - now) / _MAX_DUTY)
                 with trio.move_on_after(math.inf if commits.is_idle else pause):
                     await self._wake.wait()
 
     def end(self, ends: Sequence[tuple[Record, Life]]) -> None:
-        """Ask the core to end names. It ignores that while it cannot sign."""
+        """Ask the core to end names. It ignores the request while it cannot sign, so callers repeat it."""
         with self._engine.together():
             for record, end in ends:
                 self._engine.perform(self._engine.core.expire(record, end, trio.current_time()))
@@ -195,8 +204,8 @@ class Sender:
     async def _sign(self, commit: Commit, prepared: Mapping[str, Prepared]) -> None:
         """Sign a due commit, and write the outcome to the journal.
 
-        After a `StoreError` it is tried again. Any other error gives it up, and its changes count as
-        uncommitted again. `failures` has the reason in both cases.
+        After a `StoreError`, signing is retried. After any other error the commit is dropped, and its changes
+        count as uncommitted again. `failures` has the reason in both cases.
         """
         while commit in self._commits.waiting:
             try:
@@ -213,7 +222,7 @@ class Sender:
                     # A bug: log it and go on, unless it came from the protocol core.
                     self._engine.contain(f"a commit of {self._share.folder}", error)
         async with self._journal:
-            with suppress(OSError):  # The next start would sign it once more.
+            with suppress(OSError):  # At worst, the next start signs this commit once more.
                 await self._workers.call(partial(self.copies.write_journal, self._commits.to_json()))
         self._wake.set()
 
@@ -229,7 +238,7 @@ class Sender:
                 await trio.sleep(POLL)
             if commits.is_outdated(commit):
                 raise OperationFailed("it is from before the start, and newer files were published since")
-        # Such as the file `last`, if this commit has `last/model.pt`. Repeat until the core has signed that.
+        # A deleted file `last` conflicts with a new `last/model.pt`. Repeat until the core has ended it.
         while ends := commits.in_the_way(commit):
             self.end(ends)
             await trio.sleep(POLL)
@@ -270,7 +279,8 @@ class Sender:
                 if file.copy in signed and not (file.is_growing or file.link_to)
                 else None
             )
-            # Another machine must have it. The last two checkpoints of a multi-machine job keep their copies.
+            # Another machine must have the version, and it must not be in the last two checkpoints of a job
+            # that runs on several machines.
             if record is not None and commits.may_release_copy(record):
                 source = (self._share.folder / name).absolute()
                 # `move_source` does nothing if the user's file has changed since the commit.

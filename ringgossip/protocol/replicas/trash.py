@@ -1,26 +1,22 @@
-"""The trash: whatever a shared folder has overwritten or ended stays for a week, within one budget.
+"""The trash: keep the overwritten and deleted files of shared folders for a week, within one budget.
 
-A mirror guesses what replaces what. That guess decides what readers see, but not what exists. So when no
-claim keeps such a version any more, it comes here instead of being deleted. Together with the one step that
-`undo.py` keeps outside the budget, this is what the manual calls the *history*.
+A trainer saves `step-300.pth` and deletes `step-100.pth` from its *mirror*, a shared folder whose deletions
+are replicated too. The name has then *ended*, and the catalog calls it *unlisted*, as it does after an
+expiry, a withdrawal or the author's retirement. Readers no longer see the file, but the user may want it back
+tomorrow. So our replica comes here instead of being deleted, once it has no *claim* left: no reason to stay
+in the inventory, such as a pin or a running download. So does an overwritten version of `best.pth`.
 
 A version in the trash keeps its file and its row in the index, but leaves the inventory. So it is not
 announced, served, delivered, repaired, uploaded or counted, and ten thousand of them slow no other rule
-down. When a user wants it, `recall.py` puts it back for a while, as an ordinary leased version.
+down. When a user requests one, it is *recalled* (`recall.py`): for a *lease* of ten minutes, it is both in
+the trash and in the inventory.
 
-The author decides which versions may be kept (`Life.history_from`), and `trash_order.py` which go first.
+The author decides which versions may be kept (`Life.history_from`), and `trash_order.py` which go first. A
+*save*, the files that a program wrote together, is deleted whole. The manual's "history" is the trash plus
+the copies that `undo.py` keeps outside the budget. `history.py` only finds and downloads older versions.
 
-`history.py`, despite its name, keeps no files: it finds and downloads older versions.
-
-Terms:
-
-- A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
-  `sequence` the version number, and `root` the hash of the content.
-- A *mirror* is a shared folder whose deletions are replicated too.
-- A *save* is the files that a program wrote together, such as a model and its optimizer.
-- An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was retired.
-- A *lease* keeps an older version for ten minutes after it was requested.
-- A *claim* is a reason to keep a copy in the inventory, such as a pin or a running download.
+A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
+`sequence` the version number, and `root` the hash of the content.
 """
 
 from collections.abc import Iterable, Iterator
@@ -71,11 +67,12 @@ class Trash:
         self._saves: dict[EndedSave, None] = {}
         self._save_of: dict[Record, EndedSave] = {}
         self._by_key: dict[ArtifactKey, dict[bytes, Record]] = {}  # by root: a content is kept once
-        self._ungrouped: dict[Record, None] = {}  # They have come since the last check.
-        self._ended_at: dict[Record, int] = {}  # of versions that a claim still keeps
-        self._too_large: dict[Record, None] = {}  # Those of them whose save exceeds the budget.
+        self._ungrouped: dict[Record, None] = {}  # new in the trash, and not yet joined with their saves
+        # These two are about overwritten or deleted versions that a claim still keeps out of the trash.
+        self._ended_at: dict[Record, int] = {}  # see `ended_at`
+        self._too_large: dict[Record, None] = {}  # to be refused, because their save exceeds the budget
         self.size = 0
-        self._size_at_reading = 0
+        self._size_at_reading = 0  # `size` when `_disk` was measured
         self._due = NEVER
 
     def restore(self, holdings: Iterable[Record], flags: flag_rows.FlagRows) -> tuple[Record, ...]:
@@ -109,7 +106,7 @@ class Trash:
             return given
         disk = self._disk
         if disk is not None and not disk.is_plausible:
-            return 0  # Nothing would show that the trash has to make way.
+            return 0  # We could not notice that the volume is filling up.
         return _MAX_BYTES if disk is None else min(_MAX_BYTES, int(_DISK_SHARE * (disk.used + disk.free)))
 
     def as_free(self, disk: DiskUse | None) -> DiskUse | None:
@@ -117,7 +114,7 @@ class Trash:
         return None if disk is None else disk.without(self.size)
 
     def ended_at(self, record: Record) -> int:
-        """Return when one of our versions was overwritten or deleted, in its author's Unix milliseconds.
+        """Return when a version that we hold was overwritten or deleted, in its author's Unix milliseconds.
 
         If we did not see that happen, use the earliest publication of a later record that we know.
         """
@@ -147,17 +144,20 @@ class Trash:
             return False
         if record in self._save_of:
             return True  # It was recalled.
-        held = self._versions.claims(record.key)
+        held = self._versions.claims(record.key)  # all versions of this name in the inventory
         if any(other.root == record.root and other.sequence > record.sequence for other in held):
-            return False  # A pin has amended it, or a rollback has brought it back.
+            return False  # A pin or a rollback has published the same content as a later version.
         if newest.life.renamed and newest.root == record.root:
             return False  # It lives on under its new name.
-        if KINDS[record.kind].live:  # A log is kept as it was last, and not after each line.
-            ended = newest.sequence if self._catalog.unlisted(newest) else newest.life.since
-            return record.sequence <= ended and not any(
-                record.sequence < other.sequence <= ended for other in held
+        if KINDS[record.kind].live:
+            # Such a file is published again and again as it grows, like a log. Keep only the last version
+            # before its deletion. If the name is in use again, `since` is the sequence of that deletion.
+            end_sequence = newest.sequence if self._catalog.unlisted(newest) else newest.life.since
+            return record.sequence <= end_sequence and not any(
+                record.sequence < other.sequence <= end_sequence for other in held
             )
-        return record != newest or bool(self._catalog.unlisted(newest))
+        is_superseded = record != newest
+        return is_superseded or bool(self._catalog.unlisted(newest))
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -165,7 +165,7 @@ class Trash:
         """Keep a version that `takes` has accepted, and that has left the inventory."""
         if record in self._save_of:
             return []
-        ended_at = max(1, self.ended_at(record))
+        ended_at = max(1, self.ended_at(record))  # Storing 0 would delete the row.
         self._ended_at.pop(record, None)
         out = self._drop_twin(record)
         self._add(record, ended_at, now)
@@ -196,12 +196,12 @@ class Trash:
             self._by_key.pop(record.key, None)
         self._ungrouped.pop(record, None)
         self.size -= record.size
-        return [flag_rows.store_trashed(record.key, record.sequence, 0)]
+        return [flag_rows.store_trashed(record.key, record.sequence, ended_at=0)]  # 0 deletes the row.
 
     def arrived(self, record: Record, now: float) -> Out:
         """Handle a version that is now complete here: take it, or one with its content, out of the trash.
 
-        Also schedule a check, because it leaves the trash less room under `keep:` and the quotas.
+        Also schedule a check, because the new version leaves the trash less room under `keep:` and `quota:`.
         """
         if self._saves:
             self._due = min(self._due, now + _DELAY)
@@ -220,7 +220,8 @@ class Trash:
         out = self.forget(twin)
         if not self._context.inventory.holds(twin):
             return [*out, Evict(twin)]
-        put_newest(self._ended_at, twin, ended_at, MAX_FILES)  # It is listed until its lease ends.
+        # The twin is recalled, so it stays in the inventory until its lease ends.
+        put_newest(self._ended_at, twin, ended_at, MAX_FILES)
         return out
 
     def superseded(self, newest: Record, before: Record | None) -> Out:
@@ -229,15 +230,17 @@ class Trash:
         Note when our copy ceased to be current, and delete the artifact's versions in the trash that may no
         longer be kept. A `withdraw` by the user deletes them; a deletion from a mirror does not.
         """
-        terms = self._catalog.history_terms(newest)
-        held = self._versions.visible(newest.key)
-        is_over = held is not None and (terms.withdrawn or held.root != newest.root)
-        is_kept = terms.life.history_from and (terms.withdrawn or not KINDS[newest.kind].live)
-        if held is not None and is_over and is_kept and held not in self._ended_at:
-            put_newest(self._ended_at, held, terms.life.published_at, MAX_FILES)
+        # This is `newest`, or the record with which another trainer has expired the name.
+        change = self._catalog.history_terms(newest)
+        held = self._versions.visible(newest.key)  # our newest complete version
+        is_outdated = held is not None and (change.withdrawn or held.root != newest.root)
+        # A growing file such as a log (`live`) is kept when it is deleted, but not when it is overwritten.
+        may_be_kept = change.life.history_from and (change.withdrawn or not KINDS[newest.kind].live)
+        if held is not None and is_outdated and may_be_kept and held not in self._ended_at:
+            put_newest(self._ended_at, held, change.life.published_at, MAX_FILES)
         unlisted = self._catalog.unlisted(newest)
         if not unlisted and before is not None and before.life.history_from == newest.life.history_from:
-            return []
+            return []  # An ordinary new version: the author lets us keep the same old ones as before.
         if unlisted is Unlisted.RETIRED:
             return []  # Retiring a node deletes nothing.
         ended = [
@@ -259,7 +262,10 @@ class Trash:
     # --- what goes --------------------------------------------------------------------------------
 
     def delete(self, records: Iterable[Record], reason: str) -> Out:
-        """Delete versions. One that is recalled stays until its lease ends, and is then judged anew."""
+        """Delete versions from the trash.
+
+        A recalled version keeps its file until its lease ends. `takes` then decides about it again.
+        """
         out: Out = []
         for record in records:
             if not self._context.inventory.holds(record):
@@ -291,7 +297,7 @@ class Trash:
             for other in dict.fromkeys(filter(None, map(self._save_of.get, members))):
                 if other is not save:
                     self._merge(other, into=save)
-            # `latest` or a slow peer's download may keep a part of the save out of the trash for now.
+            # A claim, such as a slow peer's download, may keep a part of the save out of the trash for now.
             coming = [file for file in members if file not in self._save_of]
             for file in members:
                 self._ungrouped.pop(file, None)
@@ -301,7 +307,7 @@ class Trash:
         return out
 
     def _ended_with(self, save: EndedSave, name: str) -> Iterator[Record]:
-        """Yield our versions of a name that ended at the time of this save."""
+        """Yield the versions of a name, in the trash or the inventory, that ended when `save` did."""
         key = save.sample.key._replace(name=name)
         current = None if self._catalog.is_unlisted(key) else self._catalog.get(key)
         for record in (*self.records(key), *self._versions.claims(key)):
@@ -317,8 +323,8 @@ class Trash:
     def _limits(self, now: float) -> Iterator[Limit]:
         """Yield the limits on the trash, in the order in which they are applied.
 
-        Each has a reason, the room, and a function that weighs a save. A limit on age has no room, and gives
-        weight only to the saves that are too old.
+        Each has a reason, the room, and a function that weighs a save. A limit on age has the room 0. A save
+        that is too old weighs 1 (True) and so exceeds it; the others weigh 0 and are exempt.
         """
         clock = self._context.clock
         wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
@@ -330,13 +336,19 @@ class Trash:
         yield Limit("the disk is short of space", self._room_on_disk(), lambda save: save.size)
 
     def _room_on_disk(self) -> float:
-        """Return how large the trash may be, so that a fifth stays free and a refused write fits."""
+        """Return how many bytes the trash may take without crowding out other data.
+
+        A fifth of the disk must stay free, or more if a local writer, such as a commit, has requested that
+        (`disk.wanted`). The largest download that was refused must also fit above `floor_bytes`.
+        """
         if (disk := self._disk) is None:
             return inf
         refused = max((record.size for _, record, _ in self._context.transfer.progress.refused()), default=0)
-        for_writers = disk.free - disk.evictable - max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
-        for_download = disk.free - self._rules.settings.disk.floor_bytes - refused
-        return max(0.0, self._size_at_reading + min(for_writers, for_download))
+        # Each margin is negative if the trash has to shrink. `free` includes the `evictable` bytes, although
+        # our optional files still occupy them.
+        writer_margin = disk.free - disk.evictable - max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
+        download_margin = disk.free - self._rules.settings.disk.floor_bytes - refused
+        return max(0.0, self._size_at_reading + min(writer_margin, download_margin))
 
     def _limits_of_keep(self, wall: float) -> Iterator[Limit]:
         """Yield the room that the other replicas leave under each `keep:` rule of node.yaml.
@@ -361,7 +373,8 @@ class Trash:
     def _limits_of_quotas(self) -> Iterator[Limit]:
         """Yield the room left in each `quota:` account, for the saves of the authors that share it."""
         authors: dict[tuple[Account, int], set[str]] = {}
-        for record in {save.sample.origin: save.sample for save in self._saves}.values():
+        sample_by_author = {save.sample.origin: save.sample for save in self._saves}
+        for record in sample_by_author.values():
             for account_and_room in self._context.transfer.quotas.room(record):
                 authors.setdefault(account_and_room, set()).add(record.origin)
         for (_, room), origins in authors.items():

@@ -1,7 +1,7 @@
 """Decide which saves are deleted from the trash when a limit is reached. File names play no part.
 
 The trash (`trash.py`) keeps overwritten and deleted files, as part of what the manual calls the *history*. A
-*save* is the files that a program wrote together, such as a model and its optimizer. They go together too.
+*save* is the files that a program wrote together, such as a model and its optimizer. It is deleted whole.
 
 The save with the greatest *cost* goes first: bytes * time in the history / time for which it was current.
 So a model that stood for a month outlasts a thousand checkpoints that stood for minutes.
@@ -14,19 +14,19 @@ from typing import Final
 
 from ringgossip.content.record import Record
 
-_MIN_BYTES: Final = 4096  # An empty file takes room too, and one of the 10,000 places.
+_MIN_BYTES: Final = 4096  # Even an empty file takes room, and is one of the trash's 10,000 files at most.
 _MIN_CURRENT: Final = 1000  # milliseconds; signed times may be equal, or even out of order
 
 
 @dataclass(slots=True, eq=False)
 class EndedSave:
-    """Files of one author and kind that were saved together and ended together."""
+    """Files of one author and kind that were saved together, and *ended* (overwritten or deleted) at once."""
 
     ended_at: int  # Unix milliseconds, as signed by the author
     files: dict[Record, None] = field(default_factory=dict)
     size: int = 0
-    saved_at: int = 0
-    expires_at: float = inf  # Unix seconds, if a lifetime would have ended one of the files by then
+    saved_at: int = 0  # Unix milliseconds at which the last of the files was published
+    expires_at: float = inf  # Unix seconds at which the first of their lifetimes runs out; inf: none has one
 
     @property
     def sample(self) -> Record:
@@ -53,7 +53,10 @@ class EndedSave:
 
 @dataclass(slots=True)
 class Limit:
-    """The room that the history has under one rule. `weigh` returns how much of it a save takes."""
+    """One limit on the trash: the weights of all saves may add up to at most `room`.
+
+    `weigh` returns a save's weight in the limit's unit, such as bytes or files; 0 if the save is exempt.
+    """
 
     reason: str
     room: float
@@ -63,8 +66,8 @@ class Limit:
 def beyond(limits: Iterable[Limit], saves: Iterable[EndedSave], wall: float) -> dict[EndedSave, str]:
     """Return the saves to delete so that all limits are met, each with the reason of its limit.
 
-    The limits are applied in order, each to what the earlier ones have left. Of the saves that count toward a
-    limit, the costliest go until the rest fit. `wall` is the time in Unix seconds.
+    The limits are applied in order, each to the saves that still remain. Of the saves that count toward a
+    limit, the costliest are deleted until the rest fit. `wall` is the time in Unix seconds.
     """
     staying = list(saves)
     going: dict[EndedSave, str] = {}

@@ -1,36 +1,25 @@
-"""Keep one step of a model's past, so that a bad save or a mistaken deletion can be undone.
+"""Keep a model's previous files, so that a bad save or a mistaken deletion can be undone.
 
-A shared folder guesses that a new file is good, and a mirror that a deleted one is replaced. The author marks
-such a step as `Life.undoable`, and each holder then keeps what it had before:
+A trainer overwrites `best.pth` with a broken model, or deletes `step-100.pth` from a *mirror* (a shared
+folder whose deletions are replicated too). Its node cannot know whether that was a mistake, so it marks the
+change as `Life.undoable`. Each node that had received the old file then keeps it as an *undo copy*, for
+`versions`, `wait --version` and `rollback`. An undo copy is one of two things:
 
-- the *previous version* of the name (`Claim.UNDO`);
-- the version that an older file replaced, and the last before each of the author's latest starts
-  (`protocol/catalog/going_back.py`);
-- the last save that the mirror ended in each series. What no whole save has deleted is a series of its
-  own. Expiry *sets it aside* instead of removing it.
+- An overwritten version. `inventory.py` chooses these (`Claim.UNDO`): the previous version of each name, the
+  version that an older file replaced, and the last version before each of the author's latest restarts
+  (`protocol/catalog/going_back.py`).
+- A deleted file. The author announces the deletion with an *end*: a record that has `withdrawn` set. We then
+  *set aside* our copy: it stays in the store, but is no longer delivered. When the trainer later deletes
+  `step-200.pth`, that file *displaces* `step-100.pth` as the undo copy of their *series* (the checkpoints
+  that replace each other).
 
-These copies serve `versions`, `wait --version` and `rollback`. They go a week after the step, or when the
-disk, a quota or `keep:` needs their room. A disk that refuses games with or without them gains nothing by
-their removal, so they stay while the next model fits. Only those of the last whole save are delivered,
-repaired and handed over, and outlast the week. What leaves this protection goes into the trash (`trash.py`).
+An undo copy is also removed a week after the change, or when the disk, a quota or `keep:` needs its room. It
+may then go into the trash (`trash.py`). Undo copies stay in the inventory, are announced to peers, and need
+no budget. The trash goes further back, but is unannounced and has a budget. The manual calls both "history";
+`history.py` keeps no files, and only finds and downloads older versions.
 
-An author sets only one thing aside: its last ended save, while another trainer writes the same series. That
-machine may be lost with the only copy, and the ranks' files of the last whole step would be incomplete.
-
-These *undo copies* and the trash together are the manual's "history". An undo copy stays in the inventory, is
-announced to peers, and needs no budget. The trash goes further back, but is unannounced and has a budget.
-`history.py` keeps no files: it finds and downloads older versions.
-
-Terms:
-
-- A *mirror* is a shared folder whose deletions are replicated too.
-- A *save* is the files that a program wrote together, such as a model and its optimizer.
-- A *series* is the checkpoints that replace each other, such as `step-100.pth` and `step-200.pth`.
-- An *end* is the record (`withdrawn`) by which an author unlists a name.
-- The *visible* version of an artifact is the newest complete one on this node.
-- A *claim* is a reason to keep a copy, such as a pin. The *guard* checks each removal against the claims.
-- A copy that is *set aside* is no longer delivered. It is *displaced* once a later save is set aside.
-- The *last whole save* is the one that readers fall back to when a file of the next was lost.
+Below, a *save* is the files that a program wrote together, such as a model and its optimizer. The *visible*
+version of a name is the newest complete one on this node.
 """
 
 from collections.abc import Iterator
@@ -52,15 +41,18 @@ from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 
 WEEK: Final = 7 * 86400.0
-_DELAY: Final = 0.5  # seconds to wait, so that one check handles many steps
+_DELAY: Final = 0.5  # seconds to wait, so that one check handles many changes
 _INTERVAL: Final = 30.0
-_NEXT_SAVE: Final = 2  # It takes room for a replica and for a delivered copy.
+_COPIES_OF_NEXT_SAVE: Final = 2  # The next save needs room for a replica and for a delivered copy.
 ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
-_ONE_SAVE: Final = 5000  # the same for the files of a save of 0.6.0, which names no partners of new files
+_SAVED_TOGETHER: Final = 5000  # milliseconds within which files are taken for one save, if no record says so
 
 
 class Undo:
-    """The state machine that sets ended checkpoints aside, and proposes the removal of all undo copies."""
+    """The state machine that sets deleted checkpoints aside, and decides when to remove any undo copy.
+
+    It only proposes a removal. `guard` checks that against other reasons to keep the copy, such as a pin.
+    """
 
     def __init__(self, context: Context, *, guard: Guard, keep: KeepRules) -> None:
         self._context = context
@@ -69,7 +61,7 @@ class Undo:
         self._versions = context.versions
         self._guard = guard
         self._keep = keep
-        self._ends: dict[ArtifactKey, Record] = {}  # of the names whose visible version is set aside
+        self._ends: dict[ArtifactKey, Record] = {}  # the end of each name whose visible version is set aside
         self._freed = 0  # bytes removed since the last reading of the disk
         self._due = NEVER
 
@@ -83,7 +75,7 @@ class Undo:
             self.changed(self._context.started_at)
 
     def copies(self) -> list[Record]:
-        """Return the versions that are here only so that a step can be undone."""
+        """Return all undo copies: the overwritten versions, and the deleted files that are set aside."""
         return [*self._versions.previous_versions(), *self._set_aside()]
 
     def _set_aside(self) -> Iterator[Record]:
@@ -99,8 +91,8 @@ class Undo:
         """Carry out an expiry that the guard allows: remove the copy, or set it aside.
 
         A trainer deletes `step-100.pth` from its mirror. Our copy is set aside: it disappears from delivery
-        folders, but `rollback` can bring it back. So is an unprotected copy that a user has just requested.
-        What a retention rule has expired is removed.
+        folders, but `rollback` can bring it back. A deleted file that is no undo copy is set aside too, if a
+        user has just requested it (`is_leased`). A file that a retention rule has expired is removed.
         """
         record = removal.record
         end = self._catalog.get(record.key)
@@ -109,7 +101,8 @@ class Undo:
         if not self._is_protected(record, end) and not self._versions.is_leased(record):
             return [removal]
         self._ends[record.key] = end
-        # Otherwise all that we had pledged to a draining trainer would pile up here for ten minutes.
+        # A pledge is our promise to another node, such as a draining trainer, to keep a copy for ten minutes.
+        # If it stayed in force, the checkpoints that this trainer deletes would pile up here.
         self._guard.end_pledge(record)
         self.changed(now)
         return [
@@ -118,8 +111,13 @@ class Undo:
         ]
 
     def _is_protected(self, record: Record, end: Record) -> bool:
-        """Return whether a copy qualifies as an undo copy, now that `end` has unlisted its name."""
-        # Sidecars stay as long as their file does. An author's copy is the file that the user has deleted.
+        """Return whether our copy of a deleted file qualifies as an undo copy. `end` is its deletion.
+
+        An author normally keeps none, since its copy is the very file that the user has deleted. It does if
+        two trainers each save a part of every checkpoint. The other trainer may have the only replica of our
+        part of `step-100`. If its machine were lost while saving `step-200`, neither would be complete.
+        """
+        # A bundle packs a model's sidecars, such as its checksum. It stays for as long as the model does.
         if not end.is_undoable_end or is_bundle(record):
             return False
         return not self._versions.is_ours(record) or self.has_other_trainer(record)
@@ -137,7 +135,7 @@ class Undo:
     def forget(self, key: ArtifactKey) -> Out:
         """Stop treating an artifact as set aside: it has a new record, or its copy is gone."""
         end = self._ends.pop(key, None)
-        return [] if end is None else [flag_rows.store_set_aside(key, 0)]
+        return [] if end is None else [flag_rows.store_set_aside(key, sequence=0)]  # 0 deletes the row.
 
     def changed(self, now: float) -> None:
         """Schedule a check, because there may be a new undo copy."""
@@ -152,7 +150,12 @@ class Undo:
     # --- what goes --------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Remove the undo copies that are displaced, too old or in the way."""
+        """Propose the removal of the undo copies that are displaced or too old, or whose room is needed.
+
+        Age alone does not remove the *last whole save*. If a new model has arrived but its optimizer was
+        lost, readers fall back to the previous pair. Only such undo copies are still delivered, repaired and
+        handed over.
+        """
         if now < self._due:
             return []
         copies = self.copies()
@@ -160,26 +163,28 @@ class Undo:
         displaced = self._displaced()
         aged = [record for record in copies if self._is_too_old(record, now)]
         too_old = set(aged).difference(self._context.placement.maybe_of_last_whole_save(aged))
-        limited = self._kinds_beyond_keep(copies, displaced)
+        kinds_beyond_keep = self._kinds_beyond_keep(copies, displaced)
         failed_download = self._largest_failed_download()
         releasable = self._bytes()
         out: Out = []
-        # The displaced ones go anyway, and may make enough room. Then go the ends of earlier runs, which are
-        # only a precaution. Of the others, the largest goes first.
+        # Displaced copies come first: they go anyway, and may make enough room. Next are the versions from
+        # before an author's restarts, which are only a precaution. Within each group, the largest is first.
         precautions = set(self._versions.from_earlier_runs())
-        has_made_room = False
+        has_removed_precaution = False
         copies.sort(key=lambda record: (record not in displaced, record not in precautions, -record.size))
         for record in copies:
-            if has_made_room and record not in precautions:
-                self.changed(now)  # `keep:` and `quota:` see that room only at the next check.
+            if has_removed_precaution and record not in precautions:
+                # Removing the precautions may be enough, but `keep:` and `quota:` show that only at the next
+                # check. Spare the more valuable copies until then.
+                self.changed(now)
                 break
             if record in displaced:
                 reason = "it has expired"
             elif record in too_old:
                 reason = "the time to undo its replacement has passed"
-            elif record.kind in limited or self._context.transfer.quotas.is_short(record):
+            elif record.kind in kinds_beyond_keep or self._context.transfer.quotas.is_short(record):
                 reason = "`keep:` or `quota:` leaves no room for it"
-            elif self._is_disk_short(max(_NEXT_SAVE * record.size, failed_download), releasable):
+            elif self._is_disk_short(max(_COPIES_OF_NEXT_SAVE * record.size, failed_download), releasable):
                 reason = "the disk is short of space"
             else:
                 continue
@@ -187,12 +192,16 @@ class Undo:
             if not self._guard.obstacle(removal, now):
                 self._freed += record.size
                 releasable -= record.size
-                has_made_room |= record in precautions
+                has_removed_precaution |= record in precautions
                 out.append(removal)
         return out
 
     def _displaced(self) -> set[Record]:
-        """Return the copies that are set aside, except the last checkpoint of each author's series."""
+        """Return the copies that are set aside, except the last deleted checkpoint of each author's series.
+
+        The end states the series. If a user deletes `best.pth` and no complete save replaces it, the author
+        gives that file a series of its own, so that no later deletion displaces it.
+        """
         by_series: dict[tuple[str, int], list[Record]] = {}
         for record in self._set_aside():
             if self._is_protected(record, self._ends[record.key]):
@@ -208,9 +217,10 @@ class Undo:
         is nothing else.
         """
         ended_at = {record: self._ends[record.key].life.published_at for record in ended}
-        latest = max((not is_marker(record), ended_at[record]) for record in ended)[1]
-        together = [record for record in ended if ended_at[record] >= latest - ENDED_TOGETHER]
+        _, last_ended_at = max((not is_marker(record), ended_at[record]) for record in ended)
+        together = [record for record in ended if ended_at[record] >= last_ended_at - ENDED_TOGETHER]
         last = max(together, key=lambda record: (not is_marker(record), position(record)))
+        # A record's partners are the files that it was saved with.
         if last.life.partners:
             save = self._context.placement.save_of(last).files
             return [
@@ -218,21 +228,23 @@ class Undo:
                 for record in together
                 if record.name in save or any(name in save for name in partners_of(record))
             ]
-        return [record for record in together if position(last)[0] - position(record)[0] <= _ONE_SAVE]
+        # Release 0.6.0 names no partners of new files, so compare the files' times.
+        return [record for record in together if _series_time(last) - _series_time(record) <= _SAVED_TOGETHER]
 
     def _is_too_old(self, record: Record, now: float) -> bool:
-        """Return whether the step that this copy would undo is a week old.
+        """Return whether this copy was overwritten or deleted at least a week ago.
 
-        A deleted file is also too old once its own lifetime has passed. Nothing is, while our clock is
-        disputed.
+        A deleted file is also too old once its own lifetime has passed. While the members disagree with our
+        clock, no copy is too old.
         """
         clock = self._context.clock
         wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
-        step = self._ends.get(record.key) or self._versions.visible(record.key) or record
-        step = self._catalog.history_terms(step)
-        if step.withdrawn and 0 < record.expires_at <= wall:
-            return True  # `seconds` would have ended it by now.
-        return wall >= step.life.published_at / 1000 + WEEK
+        change = self._ends.get(record.key) or self._versions.visible(record.key) or record
+        # If another trainer has expired the name, its record has the time of the change.
+        change = self._catalog.history_terms(change)
+        if change.withdrawn and 0 < record.expires_at <= wall:
+            return True  # Its lifetime (`seconds`) would have ended it by now.
+        return wall >= change.life.published_at / 1000 + WEEK
 
     def _kinds_beyond_keep(self, copies: list[Record], displaced: set[Record]) -> set[str]:
         """Return the kinds whose `keep:` is exceeded if undo copies count too."""
@@ -253,9 +265,11 @@ class Undo:
     def _is_disk_short(self, needed: int, releasable: int) -> bool:
         """Return whether undo copies should be removed so that `needed` more bytes can be stored.
 
-        `releasable` is their total size. They go if the free space would fall below `floor_bytes`. They also
-        go if the disk would reach the limit at which it accepts only models, unless it is there even without
-        them.
+        `releasable` is the total size of the undo copies. A filling disk reaches two limits:
+
+        - At the first (`disk_stops`), the node accepts only models. Undo copies are removed to avoid that,
+          unless the disk would be at this limit even without them.
+        - Below `floor_bytes` of free space, it accepts nothing. They are always removed to avoid that.
         """
         me = self._rules.myself()
         limits = self._rules.settings.disk
@@ -271,6 +285,11 @@ class Undo:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
+
+
+def _series_time(record: Record) -> int:
+    """Return the Unix milliseconds by which a file is ordered in its series: normally when it was saved."""
+    return position(record)[0]
 
 
 def _grown(disk: DiskUse, growth: int) -> DiskUse:
