@@ -1,15 +1,15 @@
 """List the overwritten and deleted versions that members still have, and make one downloadable again.
 
-A user wants yesterday's checkpoint back. Holders keep such versions in their *trash*, which is the bulk of
-what the manual calls the history.
+A user wants yesterday's `model.pth` back. Its holders have moved that version to their *trash* (`trash.py`),
+which is most of what the manual calls the history. Nodes do not announce the contents of their trash, so the
+user's command sends a query (`HistoryWanted`) to every linked member. There are two sorts of query:
 
-The trash (`trash.py`) is not announced, so a user's command queries every linked member. A query either
-*lists* versions, as rows for people, or *recalls* some. The holder then leases those and announces them like
-any older version, so that `history.py` gets their signed records and downloads them. No decision rests on an
-unsigned row.
+- A *listing* returns one row for each version. Rows are unsigned, so they only inform the user.
+- A *recall* selects versions of one name, by `sequence` (the version number) or by a publication time `near`.
+  The holder *leases* them, which keeps them for ten minutes, and announces them like any older version. The
+  requester can then get their signed records and download them (`history.py`).
 
-A query (`HistoryWanted`) recalls if it has a `sequence`, or a publication time `near`; otherwise it lists. A
-*lease* keeps a version for ten minutes, and a *claim* is any reason to keep one outside the trash.
+A query is a listing if both `sequence` and `near` are 0.
 """
 
 from collections.abc import Iterator
@@ -26,7 +26,8 @@ from ringgossip.protocol.membership.node_metadata import HISTORY
 from ringgossip.protocol.replicas.trash import MAX_FILES, Trash
 from ringgossip.wire.messages import MAX_HISTORY_ROWS, HistoryList, HistoryRow, HistoryWanted
 
-_NEAREST: Final = 4  # versions recalled for a time: sidecars and shards are published shortly before or after
+# Versions recalled for a time. One is too few: sidecars and shards are published shortly before or after it.
+_NEAREST: Final = 4
 _MAX_ROWS: Final = 10 * MAX_FILES  # in one survey
 _ROWS_PER_SECOND: Final = 2 * MAX_FILES  # that we send; a member that queries nonstop gets a tenth of a core
 
@@ -38,25 +39,27 @@ class Row(NamedTuple):
     name: str
     sequence: int
     size: int
-    published_at: int
-    ended_at: int
+    published_at: int  # Unix milliseconds
+    ended_at: int  # when the version was overwritten or deleted, in Unix milliseconds
 
 
 @dataclass(slots=True)
 class Survey:
-    """One query to all members. `rows` has each (origin, name, sequence) with its holders."""
+    """The answers so far to one query."""
 
-    request: int
-    awaited: dict[PeerId, None]
+    request: int  # the id that matches answers to this query
+    awaited: dict[PeerId, None]  # the members that have not finished answering
+    # (origin, name, sequence) -> the row of that version, and the members that have it
     rows: dict[tuple[str, str, int], tuple[Row, dict[PeerId, None]]] = field(default_factory=dict)
 
     def add(self, rows: tuple[HistoryRow, ...], holder: PeerId) -> None:
-        """Note the rows of one holder."""
+        """Merge one holder's rows into the survey. New versions beyond `_MAX_ROWS` are ignored."""
         for row in map(Row._make, rows):
             version = row.origin, row.name, row.sequence
             if version in self.rows or len(self.rows) < _MAX_ROWS:
                 known, holders = self.rows.get(version, (row, {}))
-                # A node that fetched a version afterwards knows only a time by which it had ended.
+                # Keep the earliest `ended_at`. A node that fetched the version only after it was overwritten
+                # did not see that happen, and may report too late a time.
                 self.rows[version] = (
                     (row if row.ended_at < known.ended_at else known),
                     holders | {holder: None},
@@ -89,7 +92,7 @@ class Recall:
         return survey, [*self._recall(query, context.me, now), *(Send(peer, message, LINK) for peer in peers)]
 
     def is_answered(self, survey: Survey) -> bool:
-        """Return whether no further answer is to be expected."""
+        """Return whether every queried member has answered, died, or lost its link to us."""
         linked = filter(self._context.dialing.linked, survey.awaited)
         return not self._context.placement.living(linked)
 
@@ -117,6 +120,7 @@ class Recall:
             return []
         rows = self._rows(query)
         self._allowance.take(len(rows) + 1, now)
+        # Even without rows there is one part, since the requester waits for a part that is marked as last.
         parts = [
             rows[start : start + MAX_HISTORY_ROWS] for start in range(0, len(rows) or 1, MAX_HISTORY_ROWS)
         ]
@@ -125,7 +129,8 @@ class Recall:
 
     def _rows(self, query: HistoryWanted) -> tuple[HistoryRow, ...]:
         """Return a row for each matching version here that is no longer current; none for a recall."""
-        if query.sequence or query.near:
+        is_recall = query.sequence or query.near
+        if is_recall:
             return ()
         return tuple(
             (
@@ -154,12 +159,17 @@ class Recall:
         ]
 
     def _claimed(self, query: HistoryWanted) -> Iterator[Record]:
-        """Yield the versions outside the trash that are no longer current, and that a claim keeps."""
+        """Yield the matching versions that were overwritten or deleted, but that we keep outside the trash.
+
+        Such a version has a *claim*: a reason to keep it, such as a pin or a lease.
+        """
         for record in self._context.inventory.versions():
             if not _matches(query, record) or not self._versions.claims_on(record):
                 continue
-            is_outdated = self._versions.visible(record.key) != record
-            if not KINDS[record.kind].live:  # Its successor may be yet to arrive.
+            is_outdated = self._versions.visible(record.key) != record  # It is not our newest copy.
+            is_growing_file = KINDS[record.kind].live
+            if not is_growing_file:
+                # A model is also outdated if the catalog has newer content that we have not downloaded yet.
                 is_outdated |= (self._catalog.get(record.key) or record).root != record.root
             if is_outdated or self._catalog.is_unlisted(record.key):
                 yield record
@@ -169,15 +179,15 @@ class Recall:
 
         A query by time gets the `_NEAREST` versions to that time. A query that only lists gets none.
         """
-        if not query.name or not (query.sequence or query.near):
+        is_recall = query.name and (query.sequence or query.near)
+        if not is_recall:
             return []
         records = self._in_trash(query)
         if query.sequence:
             records = [record for record in records if record.sequence == query.sequence]
         else:
-            records = sorted(records, key=lambda record: abs(record.life.published_at - query.near))[
-                :_NEAREST
-            ]
+            by_distance = sorted(records, key=lambda record: abs(record.life.published_at - query.near))
+            records = by_distance[:_NEAREST]
         out: Out = []
         for record in records:
             self._versions.recall(record, now)

@@ -1,21 +1,19 @@
 """Report holdings to an origin through a third member (the relay) when holder and origin have no link.
 
-Two peers that both cannot accept connections never link. The holder then signs the messages that it would
-have sent on the link, and a relay forwards them one hop without inspecting them. So a receipt still rests
-on the holder's own statement about a verified, fsynced and visible copy (promise S6).
+Node A publishes a model, which makes A its *origin*, and node B gets a copy. Neither accepts connections, so
+they never link. Yet A must learn of that copy for its *receipt*, which tells the user who has the model. So B
+signs the messages that it would have sent on the link, and a relay forwards them one hop without inspecting
+them. The receipt still rests on B's own statement about a verified, fsynced and visible copy (promise S6).
 
-Only the recipient's own artifacts are reported, since it is the peer that counts their copies. Updates go
-immediately, through two relays. Every 30 seconds a digest goes through a random relay, and the full list
-follows only if the digest differs. A peer that holds nothing sends nothing, so the origin requests the list
-from a counted holder that has long been silent. Late messages are rejected by their sequence number, and
-messages for an earlier boot by the signature. A relay rate-limits each sender.
+B reports only A's artifacts to A, since those are the copies that A counts. A message names each version by
+its 72-byte *entry*: key hash, sequence and content hash. B sends three sorts of message:
 
-Terms:
+- An *update*, as soon as B gains or drops a copy. It goes through two relays.
+- A *digest*, every 30 seconds (a *round*), through a random relay. It has the number of entries and the XOR
+  of their hashes, so that A can detect a lost update.
+- The *full list* of entries. A requests it if a digest differs from its records, or B has long been silent.
 
-- An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
-- The *origin* is the node that published an artifact. Its *receipt* tells the user which nodes have a copy.
-- A *digest* is the number of entries and the XOR of their hashes.
-- A peer's *boot* number rises with each of its starts.
+The relay rate-limits each sender, and A rejects late or repeated messages by their number.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -43,7 +41,7 @@ _CHOICE = 8  # a random relay is drawn from this many best candidates
 PASS_RATE = 64 * 1024
 PASS_BURST = 1 << 20
 _MIN_MESSAGE_COST = 4096
-_SILENT = 3  # silent rounds until a holder's list is requested: it may have lost everything
+_SILENT_ROUNDS = 3  # silent rounds until a holder's list is requested: it may have lost everything
 _FEW = 8  # minimum number of silent holders to query per round, even if the holder table is full
 
 _DOMAIN = b"ringgossip relayed 1\0"
@@ -57,9 +55,10 @@ class _Reported:
     xor: int = 0
     heard_at: float = -NEVER
     asked_at: float = -NEVER
-    listed: bool = False  # a full list has arrived; until then the map may have stale entries from a link
+    # A full list has arrived. Until then, the replica map may have stale entries from an earlier link.
+    has_full_list: bool = False
     asked: bool = False  # we requested a list, and its first part has not arrived
-    coming: dict[bytes, None] | None = None  # the parts of the list received so far
+    partial_list: dict[bytes, None] | None = None  # the entries received so far; None if no list is arriving
 
 
 class Relaying:
@@ -86,16 +85,16 @@ class Relaying:
         self._booked = booked  # returns the versions of our own artifacts that a peer is recorded as holding
         self._counted = counted  # the peers that hold any of our own artifacts
         self._interval = interval = context.settings.replicas.compare_interval
-        self._holders = Survey[list[PeerId]]()
-        self._number = 0
+        self._holders = Survey[list[PeerId]]()  # caches `counted()` if there are very many artifacts
+        self._number = 0  # of the last message that we signed
         self._round_at = context.started_at + interval * context.rng.random()
         # As a holder, per origin: pending updates, when they may be sent, and when our list was last sent.
-        self._news: dict[PeerId, dict[bytes, bool]] = {}
+        self._news: dict[PeerId, dict[bytes, bool]] = {}  # True for a gained entry, False for a dropped one
         self._news_at: dict[PeerId, float] = {}
         self._listed_at: dict[PeerId, float] = {}
         # State for the origin role: what each holder has reported to us through relays.
         self._reported: dict[PeerId, _Reported] = {}
-        self._heard: dict[PeerId, tuple[int, int]] = {}
+        self._heard: dict[PeerId, tuple[int, int]] = {}  # (boot, number) of a peer's last accepted message
         # As a relay, per sender: (tokens left, time of the last refill).
         self._budget: dict[PeerId, tuple[float, float]] = {}
 
@@ -114,20 +113,20 @@ class Relaying:
 
     def held(self, record: Record, now: float) -> None:
         """Queue the announcement of a verified, fsynced and visible copy."""
-        self._note(record, True, now)
+        self._queue_update(record, is_held=True, now=now)
 
     def dropped(self, record: Record, now: float) -> None:
         """Queue the announcement that we dropped a copy."""
-        self._note(record, False, now)
+        self._queue_update(record, is_held=False, now=now)
 
-    def _note(self, record: Record, here: bool, now: float) -> None:
+    def _queue_update(self, record: Record, is_held: bool, now: float) -> None:
         """Queue an update for a version's origin, if that is alive and has no link to us."""
         origin = self._named(record.origin)
         if origin is None or not self._is_unlinked(origin):
             return
         news = self._news.setdefault(origin, {})
         if len(news) < MAX_REPORTED:  # the full list covers any overflow
-            news[entry_of(record)] = here
+            news[entry_of(record)] = is_held
         self._news_at.setdefault(origin, now)
 
     def _is_unlinked(self, peer: PeerId) -> bool:
@@ -164,8 +163,8 @@ class Relaying:
         part = list(news.items())[:PART]
         if len(news) > PART:
             self._news[origin] = dict(list(news.items())[PART:])
-        added = b"".join(entry for entry, here in part if here)
-        dropped = b"".join(entry for entry, here in part if not here)
+        added = b"".join(entry for entry, is_held in part if is_held)
+        dropped = b"".join(entry for entry, is_held in part if not is_held)
         # Use the same two relays each time, so that messages mostly arrive in order.
         return self._send_signed(origin, [Holding(added, dropped)], self._relays(origin)[:2])
 
@@ -181,9 +180,13 @@ class Relaying:
         return out
 
     def _ask_silent(self, now: float) -> Out:
-        """Request the full list from counted holders that have long been silent."""
+        """Request the full list from the unlinked holders of our artifacts that have long been silent.
+
+        A holder that has lost all its copies sends no digest. Without this request, we would go on counting
+        those copies.
+        """
         out: Out = []
-        unknown: list[PeerId] = []
+        unknown: list[PeerId] = []  # holders that are not in `_reported`
         for holder in self._holders.get(
             lambda: list(self._counted()), count=self._inventory.count(), now=now
         ):
@@ -192,17 +195,18 @@ class Relaying:
                 if reported is None:
                     unknown.append(holder)
                 elif now >= max(
-                    reported.heard_at + _SILENT * self._interval, reported.asked_at + self._interval
+                    reported.heard_at + _SILENT_ROUNDS * self._interval, reported.asked_at + self._interval
                 ):
-                    out += self._ask(holder, reported, now)
+                    out += self._request_list(holder, reported, now)
         # With more holders than table slots, query a few per round, or they would all evict each other.
         room = max(_FEW, MAX_HOLDERS - len(self._reported))
         start = int(self._rng.random() * len(unknown)) if len(unknown) > room else 0
         for holder in (unknown[start:] + unknown[:start])[:room]:
-            out += self._ask(holder, self._book(holder), now)
+            out += self._request_list(holder, self._reported_by(holder), now)
         return out
 
     def _entries_of(self, origin: str) -> list[bytes]:
+        """Return the entries of the versions that we hold from this origin, at most `MAX_REPORTED`."""
         return list(
             dict.fromkeys(map(entry_of, islice(self._inventory.by_origin.get(origin, ()), MAX_REPORTED)))
         )
@@ -226,7 +230,8 @@ class Relaying:
     def _send_signed(self, to: PeerId, messages: Sequence[Message], relays: Sequence[PeerId]) -> Out:
         """Number and sign each message for the peer `to`, and send it through each of `relays`."""
         member = self._member(to)
-        ourselves = self._member(self._me)  # Our boot number rises when we outbid a clone.
+        # Read our boot number each time: it rises while we run if a clone has used our identity.
+        ourselves = self._member(self._me)
         if member is None or ourselves is None or not relays:
             return []
         out: Out = []
@@ -234,8 +239,8 @@ class Relaying:
             self._number += 1
             body = encode(message)
             signed = self._signed(self._me, to, member.boot, ourselves.boot, self._number, body)
-            word = Relayed(self._me, to, ourselves.boot, self._number, body, self._signer.sign(signed))
-            out += [Send(relay, word, LINK) for relay in relays]
+            relayed = Relayed(self._me, to, ourselves.boot, self._number, body, self._signer.sign(signed))
+            out += [Send(relay, relayed, LINK) for relay in relays]
         return out
 
     def _relays(self, to: PeerId) -> list[PeerId]:
@@ -243,19 +248,30 @@ class Relaying:
         return sorted(self._links(), key=lambda peer: hash_bytes(min(peer, to) + max(peer, to)))
 
     def _any_relay(self, to: PeerId) -> list[PeerId]:
-        """Return a random one of the likeliest relays, since one of them may have no link to `to`."""
+        """Return a list with one of the likeliest relays; empty if we have no link.
+
+        The choice is random, because even the likeliest relay may have no link to `to`.
+        """
         relays = self._relays(to)[:_CHOICE]
         return [relays[int(self._rng.random() * len(relays))]] if relays else []
 
     def _signed(self, sender: PeerId, to: PeerId, to_boot: int, boot: int, number: int, body: bytes) -> bytes:
-        """Return the bytes to sign. They bind a message to the cluster, both peers and their boots."""
+        """Return the bytes to sign. They bind a message to the cluster, both peers and their boot numbers.
+
+        A peer's *boot number* rises with each of its starts. So a message that was signed before its
+        recipient restarted no longer verifies.
+        """
         numbers = b"".join(each.to_bytes(8, "big") for each in (to_boot, boot, number))
         return _DOMAIN + self._cluster.encode() + b"\0" + sender + to + numbers + body
 
     # --- receiving --------------------------------------------------------------------------------
 
     def receive(self, message: Relayed, sender: PeerId, now: float) -> tuple[Out, Holding | None]:
-        """Forward or handle a relayed message. A returned `Holding` is announced by `message.sender`."""
+        """Forward a message if it is for another peer; otherwise verify and handle it.
+
+        `sender` is the linked peer that delivered the message, and `message.sender` the author that signed
+        it. Returns the effects, and any change of the author's holdings to enter in the replica map.
+        """
         author, to = PeerId(message.sender), PeerId(message.to)
         if to != self._me:
             # Forward only the sender's own messages: with a single hop there can be no loops.
@@ -265,22 +281,22 @@ class Relaying:
                 return [LimitHit(sender, "messages that are passed on for it")], None
             return [Send(to, message, LINK)], None
         if self._is_refused(author):
-            return [], None  # The relay still accepts that release.
+            return [], None  # The author's release is too old for us, although the relay still accepts it.
         if author == self._me or self._linked(author) or not self._accept_once(message, author):
             return [], None
         try:
-            word = decode(message.body)
+            body = decode(message.body)
         except PeerMisbehaved:
             return [], None
-        match word:
+        match body:
             case Holding():
-                return [], self._receive_update(author, word, now)
+                return [], self._receive_update(author, body, now)
             case HoldingsDigest():
-                return self._receive_digest(author, word, now), None
+                return self._receive_digest(author, body, now), None
             case HoldingsWanted():
                 return self._send_list(author, now), None
             case HoldingsList():
-                return [], self._receive_list(author, word, now)
+                return [], self._receive_list(author, body, now)
         return [], None
 
     def _try_charge(self, sender: PeerId, size: int, now: float) -> bool:
@@ -307,56 +323,58 @@ class Relaying:
         return True
 
     def _heard_from(self, author: PeerId, now: float) -> _Reported:
-        reported = self._book(author)
+        reported = self._reported_by(author)
         reported.heard_at = now
         return reported
 
-    def _book(self, author: PeerId) -> _Reported:
+    def _reported_by(self, author: PeerId) -> _Reported:
         """Return what a holder has reported, creating the state if needed, in a bounded LRU table."""
         reported = self._reported.pop(author, None) or _Reported()
         put_newest(self._reported, author, reported, MAX_HOLDERS)
         return reported
 
-    def _receive_update(self, author: PeerId, word: Holding, now: float) -> Holding:
+    def _receive_update(self, author: PeerId, update: Holding, now: float) -> Holding:
+        """Apply an update to our record of a holder's entries; return it unchanged, for the replica map."""
         reported = self._heard_from(author, now)
-        for entry in entries_of(word.added):
+        for entry in entries_of(update.added):
             if entry not in reported.entries and len(reported.entries) < MAX_REPORTED:
                 reported.entries[entry] = None
                 reported.xor ^= fingerprint(entry)
-        for entry in entries_of(word.dropped):
+        for entry in entries_of(update.dropped):
             if entry in reported.entries:
                 del reported.entries[entry]
                 reported.xor ^= fingerprint(entry)
-        return word
+        return update
 
-    def _receive_digest(self, author: PeerId, word: HoldingsDigest, now: float) -> Out:
+    def _receive_digest(self, author: PeerId, digest: HoldingsDigest, now: float) -> Out:
         """Request the full list if the digest differs or we never had one, at most every `LIST_PAUSE`."""
         reported = self._heard_from(author, now)
-        same = len(reported.entries) == word.count and reported.xor.to_bytes(16, "big") == word.xor
-        if (reported.listed and same) or now < reported.asked_at + LIST_PAUSE:
+        same = len(reported.entries) == digest.count and reported.xor.to_bytes(16, "big") == digest.xor
+        if (reported.has_full_list and same) or now < reported.asked_at + LIST_PAUSE:
             return []
-        return self._ask(author, reported, now)
+        return self._request_list(author, reported, now)
 
-    def _ask(self, author: PeerId, reported: _Reported, now: float) -> Out:
-        reported.asked_at, reported.asked, reported.coming = now, True, None
+    def _request_list(self, author: PeerId, reported: _Reported, now: float) -> Out:
+        """Request a holder's full list, and discard any list that has arrived only in part."""
+        reported.asked_at, reported.asked, reported.partial_list = now, True, None
         return self._send_signed(author, [HoldingsWanted()], self._any_relay(author))
 
-    def _receive_list(self, author: PeerId, word: HoldingsList, now: float) -> Holding | None:
+    def _receive_list(self, author: PeerId, part: HoldingsList, now: float) -> Holding | None:
         """Collect one part of a requested list; after the last, return the update for the replica map.
 
         That update adds all listed entries, and drops those that the map has for this holder but the list
         lacks.
         """
         reported = self._heard_from(author, now)
-        if word.first and reported.asked:
-            reported.asked, reported.coming = False, {}
-        if reported.coming is None or len(reported.coming) > MAX_REPORTED:
+        if part.first and reported.asked:
+            reported.asked, reported.partial_list = False, {}
+        if reported.partial_list is None or len(reported.partial_list) > MAX_REPORTED:
             return None
-        for entry in entries_of(word.entries):
-            reported.coming[entry] = None
-        if not word.last:
+        for entry in entries_of(part.entries):
+            reported.partial_list[entry] = None
+        if not part.last:
             return None
-        reported.entries, reported.coming, reported.listed = reported.coming, None, True
+        reported.entries, reported.partial_list, reported.has_full_list = reported.partial_list, None, True
         reported.xor = _xor(reported.entries)
         stale = [entry for entry in self._booked(author) if entry not in reported.entries]
         return Holding(b"".join(reported.entries), b"".join(stale))

@@ -4,16 +4,19 @@ A holder dies, and a model has one copy too few. `Repair` notices that in its ne
 our copies. It sends *offers*, which invite peers to download the version, and raises an alarm if the shortage
 lasts. `Pushes` only reports whether a new version has reached its first recipients.
 
-Terms:
+A node repairs the artifacts that it published. If that *author* is gone, or no longer has the version, the
+living holder with the lowest peer id takes over, so exactly one node is responsible.
 
-- A *lasting* node is one that is not marked as ephemeral, as a spot instance would be.
-- A *backup copy* is one that a node holds only so that the cluster has enough copies.
-- A *drain* hands a node's data over to others before its machine is shut down.
-- A *plan* is what the replication strategy sets for a kind: the cycle's `interval`, the `fanout` of offers,
-  and the `copies` to make at once (*write-through*).
-- The *chosen* holders are those that the placement rules select for a version.
-- An *awaited* holder is away, but expected back.
-- A *zone* is a group of nodes that may fail together.
+Offers normally go to the *chosen holders*: the nodes that the placement rules select for a version. Each kind
+of artifact has a *plan*, set by its replication strategy, with three numbers:
+
+- `interval`: the seconds until a version that still lacks copies is offered again.
+- `fanout`: how many chosen holders get each of those offers.
+- `copies`: how many copies are *urgent* (write-through). Those are requested as soon as a version is
+  published, from any eligible peer. A spot instance needs that, because it may vanish at any moment.
+
+An *awaited* holder is offline, but expected back (`awaiting.py`). Its copy is listed as missing, but causes
+no offer and no alarm unless it is urgent.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -42,33 +45,15 @@ from ringgossip.protocol.requests.answers import Short, config_key
 from ringgossip.strategies import Plan
 
 # --- repair -----------------------------------------------------------------------------------
-# A new version is offered immediately to the peers that `rules` chooses. While it has too few copies it is
-# offered again in each cycle of its plan, the most endangered version first: to its chosen holders, or under
-# a write-through plan to any eligible peer. A drain suspends these cycles.
-#
-# The chosen holders may be unreachable: two peers that both cannot accept connections never link. So if no
-# peer is downloading a version, and it has no copy after half a cycle or too few after two cycles, it is
-# offered to any eligible linked peer. The chosen holders then download it from there.
-#
-# A copy that an awaited holder has (`awaiting.py`) is listed as missing, but causes no offer and no alarm.
-#
-# This peer repairs another node's artifact only if that node is gone and no live holder has a smaller peer
-# id, so exactly one holder is responsible.
-#
-# The chosen holder outside the author's zone usually downloads a version unasked. If it has not after a whole
-# cycle, perhaps because of its `keep:`, it gets an offer; in later cycles, any lasting node outside does.
-#
-# With very many artifacts, a cycle counts the copies of all only after the members have changed. Otherwise it
-# covers some of those that lack a possible copy, those that a holder has dropped, and a slice of the rest.
 
-MAX_WORST = 10
-_SLICE = 250
+MAX_WORST = 10  # versions that a `Shortage` names
+_SLICE = 250  # see `_select_for_cycle`
 _MAX_OFFERS_PER_CYCLE = 200
 _ONLY_HERE = 600.0  # seconds without another copy until our own artifact degrades the health verdict
 # Cycles until a version is offered beyond its chosen holders. An estimate: longer than a restart, shorter
 # than an operator's reaction to the alarm.
-_OUT_OF_REACH_ALONE = 0.5
-_OUT_OF_REACH = 2.0
+_OUT_OF_REACH_ALONE = 0.5  # if ours is the only copy
+_OUT_OF_REACH = 2.0  # if there is another
 
 
 @dataclass(slots=True, eq=False)
@@ -76,12 +61,12 @@ class _Item:
     """A version with too few copies."""
 
     record: Record
-    since: float
-    copies: int
+    since: float  # when the shortage began
+    copies: int  # not counting ours
     quality: float | None
-    tried: dict[PeerId, None] = field(default_factory=dict)
+    tried: dict[PeerId, None] = field(default_factory=dict)  # the peers that got the latest offers
     offered_at: float = -NEVER
-    is_awaited: bool = False  # as of its last count
+    is_awaited: bool = False  # At the last count, all missing copies were on awaited holders.
     awaited_at: float = -NEVER  # when a scan last found that all missing copies are on awaited holders
     copied_at: float = -NEVER  # when another node last had, or confirmed, any version of the artifact
 
@@ -103,7 +88,10 @@ class Repair:
     """The state machine that offers under-replicated versions, and raises copy alarms."""
 
     def __init__(self, context: Context, *, due_at_backups: Callable[[Record, float], Record]) -> None:
-        """`due_at_backups` returns the version that backup holders should have by now, given the newest."""
+        """`due_at_backups` returns the version that backup holders should have by now, given the newest.
+
+        A *backup holder* has no use for an artifact, and keeps it only so that there are enough copies.
+        """
         self._due_at_backups = due_at_backups
         self._settings = context.settings.replicas
         self._placement = context.placement
@@ -116,10 +104,12 @@ class Repair:
         # artifact is an item, and only those with the fewest copies matter.
         self._by_copies: dict[tuple[str, int], dict[ArtifactKey, _Item]] = {}
         self._held_count = context.inventory.count
-        self._rescans = -1  # `Rules.rescans` at the last cycle over everything
-        self._covered: list[Record] | None = None  # by this cycle, unless that covers everything
-        self._uncovered: list[Record] = []  # for the slices of later cycles
-        self._dropped: dict[ArtifactKey, None] = {}
+        # `Rules.rescans` at the last full cycle. That counter rises when the chosen holders may have changed.
+        self._rescans = -1
+        self._covered: list[Record] | None = None  # the versions that this cycle scans; None for all
+        self._uncovered: list[Record] = []  # the versions that later cycles will scan, `_SLICE` at a time
+        self._dropped: dict[ArtifactKey, None] = {}  # artifacts that lost a copy since this cycle began
+        # With very many items, these two cache the results of `shortage` and `longest_shortage` for a while.
         self._worst = Survey[tuple[list[_Item], float]]()
         self._overdue = Survey[float]()
         self._alarmed: dict[str, int] = {}  # kind -> the number of copies that clears the alarm
@@ -133,7 +123,7 @@ class Repair:
     # --- inputs -----------------------------------------------------------------------------------
 
     def published(self, record: Record, now: float) -> Out:
-        """Count the copies of a new version, and offer it at once if its plan has write-through copies.
+        """Count the copies of a new version, and offer it at once if it lacks urgent copies.
 
         It is our own publication, or an older version that has become current because the newest was lost.
         """
@@ -182,7 +172,9 @@ class Repair:
         copies = placement.copies(record)
         due = self._due_at_backups(record, now)
         if due is not record and copies >= self._rules.plan(record.kind).copies:
-            copies = placement.copies(due)  # A backup copy that keeps its pace is not missing.
+            # Backup holders get a growing database only in batches, so they often lack its newest version.
+            # Once the urgent copies exist, count the older version that they should have by now.
+            copies = placement.copies(due)
         if copies >= placement.wanted(record):
             self.gone(key)
             return None
@@ -198,42 +190,49 @@ class Repair:
             item.record, item.quality = record, quality_of(record)
             item.tried, item.offered_at = {}, -NEVER
         self._by_copies.setdefault((key.kind, copies), {})[key] = item
-        item.is_awaited = not self._to_make(item)
+        item.is_awaited = not self._copies_to_make(item)
         if item.is_awaited:
             item.awaited_at = now
         return item
 
-    def _to_make(self, item: _Item) -> int:
-        """Return how many copies repair has to make now. The urgent copies of a plan wait for no holder."""
+    def _copies_to_make(self, item: _Item) -> int:
+        """Return how many copies repair has to make now.
+
+        The copies of awaited holders are not replaced, unless the version then lacks urgent copies.
+        """
         record, placement = item.record, self._placement
         wanted = placement.wanted(record)
         urgent = min(wanted, self._rules.plan(record.kind).copies)
         return max(0, max(urgent, wanted - placement.awaited_copies(record)) - item.copies)
 
     def _has_author_moved_on(self, record: Record) -> bool:
-        """Return whether a living author holds a later, routine version whose record has yet to reach us.
+        """Return whether a growing file's author is alive, and holds this version or a later one.
 
-        A *routine* version only continues a growing file, and is not gossiped to every node. Our copy may
-        then look like the newest, and like one that its author has dropped, although nothing needs repair.
+        We hold version 40 of a database, and its author has replaced that with 41. A version that only
+        continues a file is not gossiped to every node, so 40 may still be the newest in our catalog. It would
+        look as if the author had dropped the newest version, and we would repair it needlessly.
         """
-        if not KINDS[record.kind].live or record.key in self._placement.fallbacks:
+        is_growing_file = KINDS[record.kind].live
+        # An artifact is in `fallbacks` if its newest version is known to have no living holder.
+        if not is_growing_file or record.key in self._placement.fallbacks:
             return False
         return record.signer in self._placement.living(self._placement.confirmed(record))
 
     # --- the cycle --------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Scan the next batch of holdings, and offer under-replicated versions."""
+        """Count the copies of the next batch of versions; after the last batch, send offers and alarms."""
         if now < self._scan_at:
             return []
         if self._scan is None:
-            self._covered = self._take_part()
+            self._covered = self._select_for_cycle()
             self._scan = iter(self._versions.all_visible() if self._covered is None else self._covered)
         for _ in range(self._settings.scan_batch):
             record = next(self._scan, None)
             if record is None:
                 # Jitter, so that peers that started together do not scan in lockstep.
                 self._scan, self._scan_at = None, now + self._interval() * (0.9 + 0.1 * self._rng.random())
+                # A drain, which hands our data over before a shutdown, sends its own offers.
                 again = [] if self._placement.draining else self._offer_again(now)
                 return again + self._offer_outside() + self._alarm(now)
             self._recount(record, now)
@@ -242,15 +241,18 @@ class Repair:
         self._scan_at = now + self._settings.scan_pause
         return []
 
-    def _take_part(self) -> list[Record] | None:
-        """Select the versions that the next cycle covers, and advance the slice; None stands for all.
+    def _select_for_cycle(self) -> list[Record] | None:
+        """Select the versions that the next cycle scans; return None for all.
 
-        It covers all if we hold few, or if the members have changed. Otherwise it covers the next `_SLICE`
-        versions, some that are known to lack copies, and those that a holder has dropped since the last
-        cycle.
+        A cycle scans all if we hold few, or if the members have changed. Otherwise, to stay cheap, it scans:
+
+        - the next `_SLICE` versions, so that each gets its turn;
+        - those with no copy outside their author's zone, and some of the others that lack copies;
+        - those that a holder has dropped since the last cycle.
         """
         dropped, self._dropped = self._dropped, {}
-        if not rest_after(self._held_count()) or self._rescans != self._rules.rescans:
+        holds_few = not rest_after(self._held_count())
+        if holds_few or self._rescans != self._rules.rescans:
             self._rescans = self._rules.rescans
             return None
         self._uncovered = self._uncovered or self._versions.all_visible()
@@ -258,7 +260,8 @@ class Repair:
         del self._uncovered[-_SLICE:]
         for kind in KINDS:
             for group in self._groups_below(kind, self._expected(kind)):
-                # The last ones have just had a new version.
+                # Take from both ends: the first items were counted longest ago, and the last ones have
+                # just had a new version.
                 items = (*islice(group.values(), _SLICE), *islice(reversed(group.values()), _SLICE // 4))
                 records += (item.record for item in items)
         keys = dropped | dict.fromkeys(record.key for record in records)
@@ -272,8 +275,8 @@ class Repair:
     def _offer_again(self, now: float) -> Out:
         """Offer this cycle's under-replicated versions, the most endangered first, each once per interval.
 
-        The offers go to the chosen holders. They go to other peers too if those seem unreachable, or if
-        write-through copies are missing.
+        The offers go to the chosen holders. They go to other peers too (`insist`) if the chosen ones seem
+        unreachable, or if urgent copies are missing.
         """
         out: Out = []
         offered = 0
@@ -282,7 +285,7 @@ class Repair:
             plan = self._rules.plan(item.record.kind)
             if offered >= _MAX_OFFERS_PER_CYCLE or plan.interval == NEVER:
                 continue
-            if now < item.offered_at + 0.9 * plan.interval or not (missing := self._to_make(item)):
+            if now < item.offered_at + 0.9 * plan.interval or not (missing := self._copies_to_make(item)):
                 continue
             offered += 1
             item.tried.clear()
@@ -297,7 +300,12 @@ class Repair:
         return out
 
     def _offer_outside(self) -> Out:
-        """Offer the versions that have lacked a copy outside their author's zone for a cycle."""
+        """Offer the versions that have lacked a copy outside their author's zone for a cycle.
+
+        A *zone* is a group of nodes that may fail together. The chosen holder in another zone usually
+        downloads a version unasked. If it has not, perhaps because of its `keep:` limits, it gets an offer.
+        After two offers, any node outside the zone may get the next, unless that node is ephemeral.
+        """
         confined, self._confined = self._confined, {}
         idle = (record for record, cycles in confined.items() if cycles)
         idle = (record for record in idle if not self._serving.is_pulled(record.root))
@@ -310,9 +318,15 @@ class Repair:
         return out
 
     def _out_of_reach(self, item: _Item, plan: Plan, now: float) -> bool:
-        """Return whether the chosen holders seem unable to download this version."""
+        """Return whether the chosen holders seem unable to download this version.
+
+        Two peers that both cannot accept connections never link. We suspect that if the shortage lasts while
+        no peer is downloading. The caller then offers the version to any eligible linked peer, from which the
+        chosen holders can download it.
+        """
         timeout = plan.interval * (_OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE)
-        # The first copy of a live database takes many versions, and stays with the one that it began with.
+        # Check every version that we hold. A peer's first download of a database stays with the version that
+        # it began with, even if many newer ones are published meanwhile.
         held = self._versions.claims(item.record.key)
         is_pulled = any(self._serving.is_pulled(version.root) for version in held)
         return now >= item.overdue_since + timeout and not is_pulled
@@ -322,27 +336,29 @@ class Repair:
     def _alarm(self, now: float) -> Out:
         """Emit `CopiesMissing` once for each kind that has lacked copies for `alarm_after` cycles.
 
-        `CopiesComplete` follows when the shortage is over. Copies beyond `_expected` are not missing.
+        `CopiesComplete` follows when the shortage is over. A version with `_expected` copies raises no alarm,
+        even if its target is higher: the cluster is too small for more.
         """
         out: Out = []
         timeout = self._settings.alarm_after * self._interval()
         for kind in KINDS:
-            most = self._expected(kind)
+            expected = self._expected(kind)
             if kind in self._alarmed:
-                self._alarmed[kind] = most
+                self._alarmed[kind] = expected
                 out += self._clear_alarm(kind)
                 continue
-            ages = [now - item.overdue_since for item in self._short(kind, most)]
+            ages = [now - item.overdue_since for item in self._short(kind, expected)]
             if ages and max(ages) >= timeout:
                 out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))
-                self._alarmed[kind] = most
+                self._alarmed[kind] = expected
         return out
 
     def problems(self, now: float) -> list[Problem]:
         """Return our artifacts that have no other copy, and the targets that the cluster cannot meet."""
         found = []
         if alone := self.only_here(now):
-            artifact, seconds = alone[0][0].key.text, alone[0][1]
+            longest_alone, seconds = alone[0]
+            artifact = longest_alone.key.text
             what = f"{artifact} and {len(alone) - 1} more have" if alone[1:] else f"{artifact} has"
             text = f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one"
             found.append(problem("no_other_copy", text, f"`ringgossip explain {artifact} NODE` says why"))
@@ -355,7 +371,8 @@ class Repair:
         if kinds := [kind for kind, one in samples.items() if wanted(one) > self._placement.max_copies(kind)]:
             text = f"the cluster is too small for the target number of copies of {names_text(sorted(kinds))}"
             remedy, bucket = "add nodes or a bucket, or lower `copies`", self._placement.bucket
-            if bucket.newest or bucket.key_holders.ours:
+            has_bucket = bool(bucket.newest or bucket.key_holders.ours)  # files, or members with keys
+            if has_bucket:
                 remedy = (
                     "add nodes, or lower `copies`: a bucket counts as one copy of the kinds that it takes"
                 )
@@ -375,29 +392,34 @@ class Repair:
         ]
 
     def count_short(self) -> int:
-        """Return how many artifacts `missing_copies` covers, plus those whose holder is only awaited."""
+        """Return how many artifacts lack a copy that the cluster could hold, even if a holder is awaited."""
         return sum(len(group) for kind in KINDS for group in self._groups_below(kind, self._expected(kind)))
 
     def longest_shortage(self, now: float) -> float:
         """Return the highest age of `missing_copies`; 0 if there is none."""
+        # Cache the start of the shortage, so that its age keeps growing. Without one, the start is `NEVER`.
         since = self._overdue.get(
             lambda: now - max(self.missing_copies(now), default=-NEVER), count=self.count_short(), now=now
         )
         return max(0.0, now - since)
 
     def _expected(self, kind: str) -> int:
-        """Return the most copies to expect: what the cluster can hold; at least one, unless we are alone."""
+        """Return how many copies of a kind the cluster could hold besides ours.
+
+        That is at least 1 if any other member is known. With no item to compare it to, it is simply 0.
+        """
         return (
             max(int(self._placement.knows_others()), self._placement.max_copies(kind)) if self._items else 0
         )
 
-    def _groups_below(self, kind: str, most: int) -> list[dict[ArtifactKey, _Item]]:
-        return [group for (of, copies), group in self._by_copies.items() if of == kind and copies < most]
+    def _groups_below(self, kind: str, expected: int) -> list[dict[ArtifactKey, _Item]]:
+        """Return the items of a kind that have fewer than `expected` copies, grouped by their number."""
+        return [group for (of, copies), group in self._by_copies.items() if of == kind and copies < expected]
 
-    def _short(self, kind: str, most: int) -> Iterator[_Item]:
-        """Yield the items of a kind that have fewer than `most` copies, and await no holder."""
-        for group in self._groups_below(kind, most):
-            yield from (item for item in group.values() if not item.is_awaited and self._to_make(item))
+    def _short(self, kind: str, expected: int) -> Iterator[_Item]:
+        """Yield the items of a kind that have fewer than `expected` copies, and await no holder."""
+        for group in self._groups_below(kind, expected):
+            yield from (item for item in group.values() if not item.is_awaited and self._copies_to_make(item))
 
     def _clear_alarm(self, kind: str) -> Out:
         """End a kind's alarm with `CopiesComplete`, if none of its versions is short any more."""
@@ -420,7 +442,7 @@ class Repair:
             and item.record.origin == name
             and self._rules.plan(item.record.kind).interval != NEVER
         ]
-        # Check one artifact per catalog set: the same members are eligible for all artifacts in a set.
+        # The catalog groups artifacts into sets for which the same members are eligible: check one per set.
         set_of = self._rules.catalog.set_of
         samples = {set_of(record): record for record, _ in found}
         possible = {set_: self._placement.attainable(record) for set_, record in samples.items()}
@@ -431,15 +453,19 @@ class Repair:
         return self._describe(_in_order(self._items.values(), now), now)
 
     def shortage(self, now: float) -> Shortage:
-        """Return a summary of `below`. With very many items, only their number is always current."""
+        """Return a summary of the under-replicated versions.
+
+        With very many of them, the oldest and the worst come from a cache. Their number is always current.
+        """
 
         def survey() -> tuple[list[_Item], float]:
             items = self._items.values()
             return _in_order(items, now, MAX_WORST), min((item.since for item in items), default=now)
 
         worst, since = self._worst.get(survey, count=len(self._items), now=now)
-        bare = (item for kind in KINDS for item in self._by_copies.get((kind, 0), {}).values())
-        candidates = dict.fromkeys([*worst, *islice(bare, MAX_WORST)])
+        # Refresh the cached list: add versions that have no copy at all, and leave out those since repaired.
+        uncopied = (item for kind in KINDS for item in self._by_copies.get((kind, 0), {}).values())
+        candidates = dict.fromkeys([*worst, *islice(uncopied, MAX_WORST)])
         current = (item for item in candidates if self._items.get(item.record.key) is item)
         return Shortage(
             len(self._items), now - since, self._describe(_in_order(current, now, MAX_WORST), now)
@@ -491,7 +517,7 @@ class _Push:
     record: Record
     plan: str
     targets: tuple[str, ...]
-    missing: dict[str, None]
+    missing: dict[str, None]  # the targets that have not confirmed a copy yet
     began: float
     fails_at: float
 
@@ -537,8 +563,8 @@ class Pushes:
         del self._pushes[key_hash]
         count = len(push.targets)
         target = push.targets[0] if count == 1 else ""
-        moved = (now - push.began, count, count * push.record.size)
-        return [Tell(DataSyncCompleted(*push.common(self._node), target, *moved))]
+        seconds, byte_count = now - push.began, count * push.record.size
+        return [Tell(DataSyncCompleted(*push.common(self._node), target, seconds, count, byte_count))]
 
     def wake(self, now: float) -> Out:
         """Report timed-out pushes as failed. Repair keeps offering those versions regardless."""
@@ -553,9 +579,10 @@ class Pushes:
                 continue
             done = len(push.targets) - len(push.missing)
             error = f"{push.record.key.text}: {', '.join(push.missing)} did not confirm a copy in time"
-            moved = (now - push.began, done, done * push.record.size)
+            seconds, byte_count = now - push.began, done * push.record.size
             first = next(iter(push.missing))
-            out.append(Tell(DataSyncFailed(*push.common(self._node), first, *moved, error)))
+            failed = DataSyncFailed(*push.common(self._node), first, seconds, done, byte_count, error)
+            out.append(Tell(failed))
         return out
 
     def next_wakeup(self) -> float:

@@ -1,26 +1,20 @@
 """The replica map: which peers have confirmed a verified copy of which version.
 
-Peers announce on their links the versions that they gained or dropped. Peers that a copy concerns (such as
-its origin, which counts copies) are notified immediately; the others get batched updates. Each batch carries
-a digest of all holdings (a count and an XOR of entry hashes). The digest is also sent alone when a link opens
-and after 30 seconds of silence, then with backoff. The full list is requested only if the digest differs from
-our record of that peer's holdings (its `_Book`).
+Node A publishes a model, which makes A its *origin*, or author. Node B downloads it. A needs to know that to
+count the copies, and other nodes to find a source. So B announces on its links every version that it gains or
+drops. A message names a version by its 72-byte *entry*: key hash, sequence and content hash (root).
 
-Moving on to a routine version (`protocol/routine/`) changes nothing for most peers, so they are notified with
-their next digest, and only of the net change. The first and the last copy of an artifact are never deferred.
+To detect a missed announcement, B also sends a *digest* of all its holdings: the number of entries and the
+XOR of their hashes. A receiver compares it with its own account of B's announcements (B's *book*), and
+requests B's full list only if they differ. The digest goes with each batch of announcements. It is also sent
+alone when a link opens and after 30 seconds of silence, then with backoff.
 
 An announcement comes from the holder itself, on an authenticated link, about a copy that is verified, fsynced
-and renamed into place. Receipts count only such copies (promise S6). The exception is the author, whom
-receipts do not count: announcing the record is enough.
+and renamed into place. Receipts, which tell the user who has a copy, count only such copies (promise S6). An
+author enters the map merely by sending its record, but receipts do not count the author.
 
 The holders of a version are a bit set in one integer, so tracking fifty peers and 20,000 artifacts costs one
 small object per version.
-
-Terms:
-
-- An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
-- The *origin*, or author, published the artifact. Its *receipt* tells the user which nodes have a copy.
-- A *routine* version only continues a growing file, such as a database, and is not gossiped to every node.
 """
 
 from collections.abc import Callable, Container, Iterable, Set
@@ -81,8 +75,8 @@ class _Book:
     listed_at: float = -NEVER  # when we last sent this peer our full list
     asked: bool = False  # we requested a list, and its first part has not arrived
     was_complete: bool = False  # It has matched the peer's digest or full list at least once.
-    # While a full list is arriving: the entries that the book had before, and that it has yet to name.
-    before: dict[bytes, None] | None = None
+    # While a full list is arriving: the peer's earlier entries that no part has named yet. Otherwise None.
+    unconfirmed: dict[bytes, None] | None = None
 
 
 class ReplicaMap:
@@ -104,13 +98,13 @@ class ReplicaMap:
         self._books: dict[PeerId, _Book] = {}
         self._peers: list[PeerId] = []  # the peer that each bit position in a holder set stands for
         self._versions: dict[bytes, int] = {}  # version entry -> bit set of the peers that hold it
-        self._by_key: dict[bytes, list[bytes]] = {}
+        self._by_key: dict[bytes, list[bytes]] = {}  # key hash -> that artifact's entries in `_versions`
         self._linked: dict[PeerId, float] = {}  # peer -> when to send the next digest
         self._due: float | None = NEVER  # earliest time that a digest is due; None if not computed
         self._own: dict[bytes, None] = {}  # the versions that this peer holds, as `entry_of` encodes them
         self._own_xor = 0
-        self._news: dict[bytes, list[PeerId]] = {}  # changed entry -> peers already notified
-        self._news_at = NEVER
+        self._news: dict[bytes, list[PeerId]] = {}  # the next batch: changed entry -> peers already notified
+        self._news_at = NEVER  # when to send that batch
         self._deferred: dict[PeerId, dict[bytes, None]] = {}  # changed entries that go with the next digest
         self._dropped: list[bytes] = []  # entries that lost a holder since `take_dropped`
         # The time between digests, which grows while our holdings are unchanged.
@@ -142,9 +136,15 @@ class ReplicaMap:
         now: float,
         audience: Container[PeerId] | None = None,
     ) -> Out:
-        """Announce a copy just added to the inventory; `concerned` peers are notified immediately.
+        """Announce a copy just added to the inventory.
 
-        With an `audience`, the announcement to all other peers is deferred.
+        The `concerned` peers, such as the origin, are notified immediately. The peers in `audience` are
+        notified within `GATHER` seconds; None means all peers. The rest get only the net change, with their
+        next digest.
+
+        The caller limits the audience when our copy of a growing file merely moves from version 40 to 41,
+        which changes nothing for most peers (`protocol/routine/`). It never does when we gain our first copy
+        of an artifact or drop our last.
         """
         entry = entry_of(record)
         if not self._note_own(entry):
@@ -173,21 +173,20 @@ class ReplicaMap:
     ) -> Out:
         """Send a change of our holdings to the linked `concerned` peers now, and queue it for the others.
 
-        They get it within `GATHER` seconds. If there is an `audience`, peers outside it may wait for their
-        next digest, up to two intervals.
+        See `held` for `audience`. The peers outside it wait for up to two digest intervals.
         """
         self._backoff.reset()
-        first = [peer for peer in concerned if peer in self._linked]
+        notified = [peer for peer in concerned if peer in self._linked]
         out: Out = []
-        for peer in first:
+        for peer in notified:
             out += self.send_deferred(peer)
             out.append(Send(peer, self._update_message([entry], last=False), LINK))
         if audience is not None and entry not in self._news:
             for peer in self._linked:
-                if peer not in first:
+                if peer not in notified:
                     self._defer(peer, entry, now + (GATHER if peer in audience else 2 * self._interval))
         elif self._linked:
-            self._news[entry] = first
+            self._news[entry] = notified
             self._news_at = min(self._news_at, now + GATHER)
         return out
 
@@ -195,7 +194,7 @@ class ReplicaMap:
         """Queue a changed entry for a peer's next digest, and have that sent no later than `latest`."""
         deferred = self._deferred.setdefault(peer, {})
         if entry in deferred:
-            del deferred[entry]  # This change undoes one that the peer has not heard of.
+            del deferred[entry]  # A gain and a drop cancel out, since the peer has heard of neither.
         else:
             deferred[entry] = None
         if latest < self._linked[peer]:
@@ -208,7 +207,7 @@ class ReplicaMap:
         return [Send(peer, self._update_message(part, last=False), LINK) for part in parts]
 
     def send_all_deferred(self) -> Out:
-        """Bring all peers up to date, because they are about to count copies."""
+        """Send all deferred announcements: a member has gone, and peers are about to recount copies."""
         return [send for peer in list(self._deferred) for send in self.send_deferred(peer)]
 
     def _send_updates(self, now: float) -> Out:
@@ -217,14 +216,14 @@ class ReplicaMap:
         if not news:
             return []
         parts = parts_of(list(news))
-        words = [self._update_message(part, last=part is parts[-1]) for part in parts]
+        updates = [self._update_message(part, last=part is parts[-1]) for part in parts]
         due = now + self._interval * (0.75 + 0.5 * self._rng.random())
         out: Out = []
         for peer in self._linked:
             if all(peer in notified for notified in news.values()):
                 continue
             out += self.send_deferred(peer)
-            out += [Send(peer, word, LINK) for word in words]
+            out += [Send(peer, update, LINK) for update in updates]
             self._linked[peer] = due
         self._due = None
         return out
@@ -253,7 +252,7 @@ class ReplicaMap:
         self._due = None
         book = self._books.get(peer)
         if book is not None:
-            book.asked, book.before = False, None
+            book.asked, book.unconfirmed = False, None
             book.asked_at = book.listed_at = -NEVER
 
     def _digest_for(self, peer: PeerId) -> Send:
@@ -262,10 +261,10 @@ class ReplicaMap:
     def wake(self, now: float) -> Out:
         """Send the updates and digests that are due."""
         out = self._send_updates(now) if now >= self._news_at else []
-        if now < self._nearest():
+        if now < self._next_digest_at():
             return out
         out += self._send_updates(now)
-        self._backoff.failed()
+        self._backoff.failed()  # No error: this lengthens the pause between digests until `_announce` runs.
         for peer, due in self._linked.items():
             if now + _TOGETHER >= due:
                 self._linked[peer] = now + self._backoff.delay(self._backoff.failures, self._rng)
@@ -273,14 +272,14 @@ class ReplicaMap:
         self._due = None
         return out
 
-    def _nearest(self) -> float:
+    def _next_digest_at(self) -> float:
         if self._due is None:
             self._due = min(self._linked.values(), default=NEVER)
         return self._due
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        due = self._nearest() if self._due is None else self._due
+        due = self._next_digest_at() if self._due is None else self._due
         return due if due < self._news_at else self._news_at
 
     # --- messages --------------------------------------------------------------------------
@@ -292,10 +291,11 @@ class ReplicaMap:
         match message:
             case Holding():
                 added = self.note(message, sender)
-                out = self._compare(message, sender, now) if message.xor else []
+                has_digest = bool(message.xor)
+                out = self._compare(message, sender, now) if has_digest else []
                 return out + self._overfull(sender), added
             case HoldingsDigest():
-                # An author's record may have announced its copy before the link opened.
+                # Check the limit here too: an author's records may have filled its book before we had a link.
                 return self._compare(message, sender, now) + self._overfull(sender), []
             case HoldingsWanted():
                 book = self._book(sender)
@@ -312,25 +312,26 @@ class ReplicaMap:
     def _apply_list(self, book: _Book, part: HoldingsList) -> list[bytes] | None:
         """Apply one part of a full list; return its new entries, or None if we did not request it.
 
-        What the list lacks is dropped only with its last part. A list of 200,000 entries takes seconds, in
-        which the holder's other artifacts would count as lost.
+        The holder's earlier entries stay until the last part shows that the list lacks them. A list of
+        200,000 entries takes seconds, and if we began with an empty book, copies would seem lost meanwhile.
         """
         if part.first and book.asked:
-            # The entries that were left out are in the digest, and cannot be taken out of it one by one.
+            # A book that overflowed must start empty after all. Its digest includes entries that we did not
+            # store, so we could not take them out one by one.
             known = self._empty(book) if book.left_out else self._entries_in(book)
-            book.asked, book.before = False, dict.fromkeys(known)
-        if book.before is None:
+            book.asked, book.unconfirmed = False, dict.fromkeys(known)
+        if book.unconfirmed is None:
             return None
         added = []
         for entry in entries_of(part.entries):
-            if self._add(book, entry) and entry not in book.before:
+            if self._add(book, entry) and entry not in book.unconfirmed:
                 added.append(entry)
-            book.before.pop(entry, None)
+            book.unconfirmed.pop(entry, None)
         if part.last:
-            for entry in book.before:
+            for entry in book.unconfirmed:
                 if self._versions.get(entry, 0) >> book.slot & 1:
                     self._drop(book, entry)
-            book.before = None
+            book.unconfirmed = None
             book.was_complete = True
         return added
 
@@ -458,19 +459,19 @@ class ReplicaMap:
         for key in self._by_key.keys() & keys:  # iterates over the smaller of the two
             for entry in self._by_key[key]:
                 holders |= self._versions[entry]
-        return self._names(holders)
+        return self._peers_in(holders)
 
     # --- queries ----------------------------------------------------------------------------------
 
     def holders(self, record: Record) -> list[PeerId]:
         """Return the peers that hold exactly this version."""
-        return self._names(self._holders_of(record))
+        return self._peers_in(self._holders_of(record))
 
     def _holders_of(self, record: Record) -> int:
         """Return the holders of exactly this version, as a bit set.
 
-        We may get a routine version's record before its author's deferred announcement. The author then
-        counts as a holder if it has announced any version of the artifact.
+        We may get the record of version 41 of a database while its author still defers the announcement of
+        its copy (see `held`). The author then counts as a holder of 41 if it has announced any version.
         """
         holders = self._versions.get(entry_of(record), 0)
         if self._is_ahead(record) and record.signer in self._books:
@@ -481,13 +482,14 @@ class ReplicaMap:
 
     def versions_of(self, key_hash: bytes) -> dict[bytes, list[PeerId]]:
         """Return the entries of all versions of an artifact that peers hold, each with those peers."""
-        return {entry: self._names(self._versions[entry]) for entry in self._by_key.get(key_hash, ())}
+        return {entry: self._peers_in(self._versions[entry]) for entry in self._by_key.get(key_hash, ())}
 
     def latest_held(self, key_hash: bytes) -> dict[PeerId, int]:
         """Return the peers that hold any version of an artifact, each with its highest sequence."""
+        # Entries sort by sequence, so a peer's later version overwrites its earlier ones in the result.
         entries = sorted(self._by_key.get(key_hash, ()))
         return {
-            peer: version_of(entry)[0] for entry in entries for peer in self._names(self._versions[entry])
+            peer: version_of(entry)[0] for entry in entries for peer in self._peers_in(self._versions[entry])
         }
 
     def has_kept_versions(self, key_hash: bytes) -> bool:
@@ -500,15 +502,20 @@ class ReplicaMap:
         return peer in self._books and self._books[peer].was_complete
 
     def rollback_sources(self, record: Record) -> list[PeerId]:
-        """Return the peers that hold a rollback's content under the version that it was taken from."""
+        """Return the peers that hold a rollback's content under the version that it was taken from.
+
+        A user rolls a model back to version 5, which publishes that content again as version 9. The holders
+        of 5 can then serve 9. The result is empty if `record` is not a rollback.
+        """
         source = source_of(record)
         if source is None:
             return []
         holders = 0
         for entry in self._by_key.get(source.hash, ()):
-            if version_of(entry)[1] == record.root:
+            _, root = version_of(entry)
+            if root == record.root:
                 holders |= self._versions[entry]
-        return self._names(holders) if holders else []
+        return self._peers_in(holders) if holders else []
 
     def has_copy(self, peer: PeerId, record: Record) -> bool:
         """Return whether a peer holds exactly this version."""
@@ -530,9 +537,10 @@ class ReplicaMap:
         for entry in self._by_key.get(record.key.hash, ()):
             if int.from_bytes(entry[32:40], "big") > record.sequence:
                 holders |= self._versions[entry]
-        return self._names(holders)
+        return self._peers_in(holders)
 
-    def _names(self, holders: int) -> list[PeerId]:
+    def _peers_in(self, holders: int) -> list[PeerId]:
+        """Return the peers in a bit set of holders."""
         return [self._peers[slot] for slot in bits_of(holders)]
 
 

@@ -1,22 +1,16 @@
 """Evict copies that exceed the `keep:` rules, once enough other holders pledge to keep theirs.
 
-A pledge is a holder's promise, sent on its own link after a check of the file, to keep its verified copy for
-ten minutes. A holder that is leaving, or evicting that version, refuses: two peers never rely on each other.
-This node's own publications are never evicted. `guard.py` decides how many pledges a removal needs.
+`keep:` in node.yaml limits this node's replicas by number, age or size. With `newest: 2`, `step-100` should
+go when `step-300` arrives. But if all its holders evicted it at once, each relying on the others, it would be
+lost. So we first request *pledges*: a holder checks its file, and promises on its own link to keep that
+verified copy for ten minutes. A holder refuses if it is leaving, or is evicting that version itself.
 
-Older versions kept next to a newer one (`name@sequence`) count against `keep:` like any other; otherwise one
-origin could fill every disk with them. A later version is no substitute for them: they are evicted only if
-other holders pledge that exact version.
+The *guard* (`guard.py`) decides whether a removal is allowed: whether it has enough pledges, and whether the
+copy has a *claim*, which is a reason to keep it, such as a pin. This node's own publications are never
+evicted. Other removals that need pledges, such as those of `gc`, also go through `release`.
 
-`keep:` in node.yaml limits this node's replicas by number, age or size. Other removals that need pledges,
-such as those of `gc`, also go through `release`.
-
-Terms:
-
-- A *claim* is a reason to keep a copy, such as a pin. The *guard* checks each removal against the claims.
-- An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
-- A *stand-in* is another node's copy that would take the place of ours.
-- A pledge that is not *binding* only confirms that the copy is there now.
+The copy that a holder pledges is the *stand-in* for ours, and may usually be a later version. Messages name
+it by its 72-byte *entry*: key hash, sequence and content hash.
 """
 
 from collections.abc import Callable, Iterable
@@ -47,7 +41,8 @@ _REMEDIES: dict[Obstacle, str] = {
     Claim.UNDELIVERED: "see the problem of that delivery",
     Claim.REVOKED_GAMES: "withdraw them, or raise the limit",
 }
-_NEEDS_USER = Claim.UNDELIVERED | Claim.REVOKED_GAMES  # Other claims end by themselves, or exempt the copy.
+# The claims that are reported as a problem. The others end by themselves, or exempt the copy from `keep:`.
+_NEEDS_USER = Claim.UNDELIVERED | Claim.REVOKED_GAMES
 
 
 @dataclass(slots=True, eq=False)
@@ -56,7 +51,7 @@ class _Eviction:
 
     removal: RemoveCopy
     until: float
-    asked: dict[PeerId, bytes]  # -> the entry of the version that would stand in for ours
+    asked: dict[PeerId, bytes]  # holder -> the entry of the stand-in that we requested it to pledge
     pledged: dict[PeerId, None] = field(default_factory=dict)
 
 
@@ -78,7 +73,8 @@ class Retention:
         self._placement = context.placement
         self._rng = context.rng
         self._leaving: dict[bytes, _Eviction] = {}  # evictions that wait for pledges, by version entry
-        self._blocked: dict[Record, tuple[Obstacle, bool]] = {}  # The flag: the last scan saw it too.
+        # Copies that the last scan could not evict -> (why, whether the scan before could not either).
+        self._blocked: dict[Record, tuple[Obstacle, bool]] = {}
         self._scan_at = context.started_at + context.settings.replicas.evict_interval * (
             0.5 + context.rng.random()
         )
@@ -109,7 +105,8 @@ class Retention:
         - the removal itself, if the guard allows it now;
         - nothing, if even the pledges of all holders would not be enough;
         - requests for pledges, if the linked holders are enough. `receive` then returns the removal;
-        - requests for links to more holders, unless the removal is routine (`KEEP` or `SURPLUS`).
+        - nothing, if we only tidy up, for `keep:` (`KEEP`) or because a backup copy is needless (`SURPLUS`);
+        - requests for links to more holders.
         """
         if not self._guard.obstacle(removal, now):
             return [removal]
@@ -129,9 +126,11 @@ class Retention:
         entry = entry_of(removal.record)
         eviction = self._leaving.get(entry)
         if eviction is None or eviction.removal != removal or now >= eviction.until:
-            eviction = self._leaving[entry] = _Eviction(removal, now + _TIMEOUT, {})
-        # A binding pledge stops its holder's updates in place, so the trainer would fall behind whenever a
-        # player gives up a backup copy. To remove its own copy, that holder needs new pledges anyway.
+            eviction = self._leaving[entry] = _Eviction(removal, until=now + _TIMEOUT, asked={})
+        # These two causes remove backup copies, which we hold only for others. They need no *binding* pledge,
+        # only a confirmation that the stand-in exists now. A binding one would stop a trainer from updating
+        # its copy of a database in place, so it would fall behind whenever another node drops a backup copy.
+        # The trainer still cannot remove its copy without collecting new pledges.
         is_binding = removal.cause not in (Cause.SURPLUS, Cause.NO_ROOM)
         out: Out = []
         for peer, stand_in in stand_ins.items():
@@ -149,14 +148,14 @@ class Retention:
     def pledge_verified(self, record: Record, now: float) -> bool:
         """Pledge a copy that was just hashed; return False if the pledge must be refused."""
         held = self._versions.stays(entry_of(record))
-        return held is not None and self._pledge(held, True, now)
+        return held is not None and self._pledge(held, is_binding=True, now=now)
 
     # --- time -----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
         """Start evicting copies that exceed the rules; abandon evictions that got too few pledges in time."""
-        for entry, leaving in list(self._leaving.items()):
-            if now >= leaving.until:
+        for entry, eviction in list(self._leaving.items()):
+            if now >= eviction.until:
                 del self._leaving[entry]
         if now < self._scan_at:
             return []
@@ -167,31 +166,36 @@ class Retention:
             self._rules.rescan(now)
         out = self._keep.persist()
         self._needs().forget_idle(now)
+        # Spare the logs and databases that we deliver to a user's folder, while we expect them to grow again.
         growing = self._needs().growing(now)
-        before, self._blocked = self._blocked, {}
-        for record, reason in self._beyond():
+        blocked_before, self._blocked = self._blocked, {}
+        for record, reason in self._exceeding_rules():
             if len(self._leaving) >= _MAX_PENDING:
                 break
-            if lasting := self._guard.claims(record, now) & _NEEDS_USER:
-                self._blocked[record] = next(iter(lasting)), record in before
+            if claims := self._guard.claims(record, now) & _NEEDS_USER:
+                self._blocked[record] = next(iter(claims)), record in blocked_before
                 continue
             if record.key in growing:
                 continue
             if entry_of(record) not in self._leaving:
                 out += self.release(RemoveCopy(record, Cause.KEEP, reason), now)
+            # For `problems`: would there be too few pledges even if every other holder gave one?
             at_best = RemoveCopy(record, Cause.KEEP, reason, tuple(self._guard.other_holders(record)))
             obstacle = self._guard.obstacle(at_best, now)
             if obstacle is not None and obstacle in LACKS_HOLDERS:
-                self._blocked[record] = obstacle, record in before
+                self._blocked[record] = obstacle, record in blocked_before
         return out
 
     def problems(self) -> list[Problem]:
-        """Return a problem for each obstacle that has kept `keep:` from evicting copies in two scans."""
+        """Return a problem for each obstacle that has kept `keep:` from evicting copies in two scans.
+
+        One scan is enough if the only other holders are ephemeral nodes, such as spot instances.
+        """
         if not self._rules.settings.keep:
             return []
         blocked: dict[Obstacle, list[Record]] = {}
-        for record, (obstacle, is_lasting) in self._blocked.items():
-            if is_lasting or obstacle is Unmet.ONLY_EPHEMERAL:
+        for record, (obstacle, was_blocked_before) in self._blocked.items():
+            if was_blocked_before or obstacle is Unmet.ONLY_EPHEMERAL:
                 blocked.setdefault(obstacle, []).append(record)
         return [
             problem(
@@ -212,8 +216,12 @@ class Retention:
             "`retention:`; its author, leaving nodes and the bucket do not count"
         )
 
-    def _beyond(self) -> list[tuple[Record, str]]:
-        """Return the copies that are beyond a rule and that no peer is pulling, each with the reason."""
+    def _exceeding_rules(self) -> list[tuple[Record, str]]:
+        """Return the copies that exceed a `keep:` rule and that no peer is downloading, each with the reason.
+
+        Older versions kept next to a newer one (`name@sequence`) count like any other; otherwise one origin
+        could fill every disk with them. To evict one, other holders must pledge that exact version.
+        """
         kinds = {rule.kind for rule in self._rules.settings.keep}
         held = [*self._versions.all_visible(), *self._versions.kept()] if kinds else []
         held = [
@@ -230,7 +238,7 @@ class Retention:
             return NEVER
         if not self._leaving:
             return self._scan_at
-        return min(self._scan_at, *(leaving.until for leaving in self._leaving.values()))
+        return min(self._scan_at, *(eviction.until for eviction in self._leaving.values()))
 
     # --- messages -----------------------------------------------------------------------------------
 
@@ -249,13 +257,14 @@ class Retention:
     def _answer(self, request: PledgeWanted, sender: PeerId, now: float) -> Out:
         """Grant or refuse a pledge for each requested version.
 
-        A refusal is sent at once. A grant becomes `SendPledges`, so that the driver checks the file first.
+        A refusal is sent at once. A grant becomes `SendPledges`, so that the I/O layer checks the file first.
+        If we lack a version but the request includes its record, we may pledge a later one that has its data.
         """
         theirs = dict(zip(entries_of(request.entries), map(unpack_record, request.records)))
         granted: list[tuple[bytes, Record]] = []
         refused: list[bytes] = []
         for entry in entries_of(request.entries):
-            held = self._named(entry, request.exact)
+            held = self._stand_in_for(entry, request.exact)
             if held is None and entry in theirs:
                 held = self._continuing(theirs[entry])
             if held is not None and self._pledge(held, request.binding, now):
@@ -264,20 +273,27 @@ class Retention:
                 refused.append(entry)
         out: Out = [SendPledges(sender, tuple(granted), request.binding)] if granted else []
         if refused:
-            out.append(Send(sender, Pledged(b"".join(refused), False), LINK))
+            out.append(Send(sender, Pledged(b"".join(refused), granted=False), LINK))
         return out
 
-    def _named(self, entry: bytes, is_exact: bool) -> Record | None:
-        """Return our copy of the version that an entry names or, unless `is_exact`, of a later one."""
+    def _stand_in_for(self, entry: bytes, is_exact: bool) -> Record | None:
+        """Return the copy that we could pledge for the version that an entry names; None if we have none.
+
+        Without `is_exact`, that is our newest copy, if it is this version or a later state of the same file.
+        With `is_exact`, it is this very version, unless we are about to drop it. For a database, our
+        *extract* will do too: a file with the rows of that version which our later version lacks.
+        """
         if is_exact:
             return (
-                self._versions.stays(entry) or self._placement.own_extract(entry) or self._last_whole(entry)
+                self._versions.stays(entry)
+                or self._placement.own_extract(entry)
+                or self._of_last_whole_save(entry)
             )
         held = self._placement.held_version(entry)
         return None if held is None or _is_later_epoch(held, entry) else held
 
-    def _last_whole(self, entry: bytes) -> Record | None:
-        """Return the previous version that an entry names, if it stays as part of the last whole save.
+    def _of_last_whole_save(self, entry: bytes) -> Record | None:
+        """Return the overwritten version that an entry names, if the last complete checkpoint needs it.
 
         A trainer vanished after it sent a new `model`, but not its `optimizer`. The previous `model` then
         stays, as the one that fits the only `optimizer`. So we can pledge it.
@@ -287,9 +303,9 @@ class Retention:
         return next(filter(self._placement.is_of_last_whole_save, named), None)
 
     def _continuing(self, theirs: Record) -> Record | None:
-        """Return our first version after the requester's, if it has all its data.
+        """Return our oldest version that is later than `theirs`, if it has all the data of `theirs`.
 
-        The record is not verified: a false one can only mislead its sender.
+        The requester's record, `theirs`, is not verified: a false one can only mislead the requester.
         """
         visible = self._versions.visible(theirs.key)
         kept = [*self._versions.predecessors_of(theirs.key), *filter(None, [visible])]
@@ -301,13 +317,20 @@ class Retention:
         return later if later is not None and descent(theirs, later) is Descent.CONTINUES else None
 
     def _pledge(self, held: Record, is_binding: bool, now: float) -> bool:
-        """Try to pledge a copy, and return whether that is granted. One that is about to go is refused."""
+        """Try to pledge a copy, and return whether that is granted. One that is about to go is refused.
+
+        Without `is_binding` we promise nothing, and only confirm that the copy is here now.
+        """
         if self._rules.is_leaving or self._is_evicting(held, now) or self._is_offloading(held):
             return False
         return not is_binding or self._guard.pledge(held, now + self._settings.pledge, now)
 
     def _is_offloading(self, held: Record) -> bool:
-        """Return whether our copy is still the user's file, which `offload` is about to delete."""
+        """Return whether our copy is still the user's file, which `offload` is about to delete.
+
+        `offload` publishes a file, marked as `offloaded`, and deletes it once the cluster has copies. That no
+        longer threatens our copy if the deletion is done, or if a user has requested the artifact here.
+        """
         if not held.life.offloaded or not self._versions.is_ours(held):
             return False
         return not self._rules.has_offloaded(held) and not self._flags.was_asked(held.key)
@@ -319,16 +342,19 @@ class Retention:
     def _receive_pledge(self, entry: bytes, sender: PeerId, now: float) -> Out:
         """Count a pledge for the evictions that requested it; return the removals that are now allowed."""
         out: Out = []
-        for leaving in self._leaving.values():
-            if leaving.asked.get(sender) == entry and now < leaving.until:
-                leaving.pledged[sender] = None
-                removal = replace(leaving.removal, holders=tuple(leaving.pledged))
+        for eviction in self._leaving.values():
+            if eviction.asked.get(sender) == entry and now < eviction.until:
+                eviction.pledged[sender] = None
+                removal = replace(eviction.removal, holders=tuple(eviction.pledged))
                 out += [] if self._guard.obstacle(removal, now) else [removal]
         return out
 
 
 def _is_later_epoch(held: Record, entry: bytes) -> bool:
-    """Return whether our database was begun again after the version that an entry names."""
+    """Return whether our database was recreated after the version that an entry names, so may lack its rows.
+
+    In a database's metadata, `EPOCH` is the sequence with which its file began. JSON Lines have text there.
+    """
     began = held.metadata.get(EPOCH)
     return type(began) is int and version_of(entry)[0] < began
 

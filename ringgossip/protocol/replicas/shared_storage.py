@@ -1,21 +1,19 @@
 """Shared storage: expose ("show") files that other members put on a shared disk as if they were local.
 
-In a storage group only one live member downloads an artifact. On request, a holder reports over its link
-where the file is on the shared disk. The driver checks that the file is readable here and matches the record
-chunk for chunk (promise S1); only then is it shown. No content crosses the network, and a shown file is not
-our copy: it counts in no receipt, pledge or holdings announcement.
+Eight nodes mount one NFS volume and all want a model. They form a *storage group*, and call each other
+*mates*. Only one of them downloads the model. Each of the others does a *lookup*:
 
-Shown files are checked again in each cycle, because their holder may have evicted them or a user may have
-deleted them.
+1. It requests the file's location from that mate (`PlaceWanted`). The request names the version by its
+   72-byte *entry*: key hash, sequence and content hash. The reply arrives in `placed`.
+2. The driver, which does this node's I/O, checks that the file is readable here and matches the record chunk
+   for chunk (promise S1). The result arrives in `location_checked`.
+3. Only then is the file *shown*: local users get its path.
+
+No content crosses the network. A shown file is not our copy, so we never announce it, count it in a receipt,
+or pledge to keep it. It is checked again periodically, because the mate may evict it or a user may delete it.
 
 A member's claim to share our disk may be false or a configuration mistake. So a version that stays
 unreadable, or does not appear on the disk in time, is downloaded as usual.
-
-Terms:
-
-- An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
-- A *storage group* is the nodes that mount one disk, such as an NFS volume. A *mate* is another node of ours.
-- A *zone* is a group of nodes at one site, such as a data centre.
 """
 
 from collections.abc import Iterator
@@ -40,13 +38,14 @@ from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
 from ringgossip.wire.messages import PlaceWanted
 
-_FIRST = 2.0
+_SCAN_DELAY = 2.0  # seconds until the scan that follows our start, or a change of members
 _MAX_IN_FLIGHT = 16  # location requests and file checks in flight
 _REPLY_TIMEOUT = 10.0  # seconds that a member has to answer
 _MAX_REQUESTED = 10_000
 _STALE = 60.0  # seconds for which an NFS client may serve stale metadata (acregmax, acdirmax)
-_PULLED = 600.0  # base timeout in seconds for the storage group to put a version on the shared disk
-_PULLED_RATE = 1_000_000  # assumed bytes per second; `_PULLED` is extended by size / this rate
+# The group has `_GROUP_TIMEOUT + size / _GROUP_RATE` seconds to put a version on the shared disk.
+_GROUP_TIMEOUT = 600.0
+_GROUP_RATE = 1_000_000  # assumed bytes per second
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +59,12 @@ class Shown:
 
 @dataclass(slots=True)
 class _Lookup:
+    """A lookup in progress. It waits first for the mate's reply, then for the driver's check."""
+
     record: Record
     mate: PeerId
     place: str  # the location that the member reported; empty until it answers
-    until: float
+    until: float  # the deadline for the reply; `NEVER` during the check
 
 
 class SharedStorage:
@@ -82,8 +83,8 @@ class SharedStorage:
         self._shown: dict[ArtifactKey, tuple[Shown, str]] = {}
         # Artifacts that local users requested; they are exposed regardless of this node's role.
         self._asked: dict[ArtifactKey, None] = {}
-        self._queue: dict[ArtifactKey, Record] = {}
-        self._open: dict[ArtifactKey, _Lookup] = {}
+        self._queue: dict[ArtifactKey, Record] = {}  # versions whose lookup has yet to start
+        self._open: dict[ArtifactKey, _Lookup] = {}  # lookups in progress
         # Versions that we cannot read on the shared disk: artifact -> (sequence, time of the first failure).
         self._unreadable: dict[ArtifactKey, tuple[int, float]] = {}
         # Versions that are not on the shared disk yet: artifact -> (sequence, time the wait began).
@@ -91,7 +92,7 @@ class SharedStorage:
         # Versions that we download ourselves instead of using the shared disk: artifact -> sequence.
         self._given_up: dict[ArtifactKey, int] = {}
         self._scan: Iterator[Record] | None = None
-        self._scan_at = context.started_at + _FIRST
+        self._scan_at = context.started_at + _SCAN_DELAY
 
     # --- the storage group ------------------------------------------------------------------------
 
@@ -114,7 +115,8 @@ class SharedStorage:
     def concerned(self, record: Record) -> list[PeerId]:
         """Return the peers to notify immediately of our copy: its origin, and our storage group.
 
-        If ours is the first copy in our zone, the neighbours that want the version are waiting for it too.
+        If ours is the first copy in our *zone* (a site, such as a data centre), the nodes there that want the
+        version are waiting for it too.
         """
         origin = self._membership.peer_named(record.origin)
         mates = [peer for peer in self._dialing.peers() if self.is_in_group(peer)] if self.shares() else []
@@ -137,7 +139,7 @@ class SharedStorage:
         newest = self._catalog.get(record.key)
         return newest is not None and not self._catalog.unlisted(newest)
 
-    def _would_show(self, record: Record) -> bool:
+    def _wants_to_show(self, record: Record) -> bool:
         """Return whether to show a version: a user requested it, or a group member downloads it for us."""
         if not self._may_show(record):
             return False
@@ -157,7 +159,11 @@ class SharedStorage:
         return found is not None and found.record.sequence >= record.sequence
 
     def is_unreadable(self, record: Record, asked: bool = True) -> bool:
-        """Return whether to bypass the shared disk. One failed check suffices only if a user `asked`."""
+        """Return whether to download a version ourselves instead of using the shared disk.
+
+        That is so once we have given up on the disk. If a user `asked` for the version, one failed lookup is
+        enough.
+        """
         if self._given_up.get(record.key) == record.sequence:
             return True
         return asked and self._unreadable.get(record.key, (0, 0.0))[0] == record.sequence
@@ -168,12 +174,12 @@ class SharedStorage:
         """Handle a local user's request for a version that is on the shared disk."""
         if len(self._asked) < _MAX_REQUESTED:
             self._asked[record.key] = None
-        return self._consider(record, now)
+        return self._queue_lookup(record, now)
 
     def entered(self, record: Record, now: float) -> Out:
         """Handle a new catalog record, whose holder may have announced its copy already."""
-        if self.group_holder(record) is not None and self._would_show(record):
-            return self._consider(record, now)
+        if self.group_holder(record) is not None and self._wants_to_show(record):
+            return self._queue_lookup(record, now)
         return []
 
     def copied(self, holder: PeerId, entries: list[bytes], now: float) -> Out:
@@ -183,22 +189,22 @@ class SharedStorage:
         out: Out = []
         for entry in entries:
             record = self._catalog.with_key_hash(key_hash_of(entry))
-            if record is not None and entry_of(record) == entry and self._would_show(record):
-                out += self._consider(record, now)
+            if record is not None and entry_of(record) == entry and self._wants_to_show(record):
+                out += self._queue_lookup(record, now)
         return out
 
-    def _consider(self, record: Record, now: float) -> Out:
+    def _queue_lookup(self, record: Record, now: float) -> Out:
         """Queue a location request for a version that may be on the shared disk."""
         busy = self._open.get(record.key)
         if self.shows(record) or (busy is not None and busy.record == record):
             return []
         self._queue[record.key] = record
-        return self._ask(now)
+        return self._start_lookups(now)
 
     def expedite(self, now: float) -> None:
         """Schedule a full scan soon, because a member joined or its node metadata changed."""
         self._scan = None
-        self._scan_at = min(self._scan_at, now + _FIRST)
+        self._scan_at = min(self._scan_at, now + _SCAN_DELAY)
 
     def forget(self, key: ArtifactKey) -> None:
         """Forget an artifact that we now hold ourselves, or that is no longer listed."""
@@ -215,7 +221,7 @@ class SharedStorage:
         for table in (self._unreadable, self._awaited, self._given_up):
             table.pop(key, None)
 
-    def _ask(self, now: float) -> Out:
+    def _start_lookups(self, now: float) -> Out:
         """Send queued location requests, up to `_MAX_IN_FLIGHT`. Drop those that no mate can answer."""
         out: Out = []
         while self._queue and len(self._open) < _MAX_IN_FLIGHT:
@@ -223,7 +229,7 @@ class SharedStorage:
             record = self._queue.pop(key)
             mate = self.group_holder(record)
             if mate is not None and self._may_show(record):
-                self._open[key] = _Lookup(record, mate, "", now + _REPLY_TIMEOUT)
+                self._open[key] = _Lookup(record, mate, place="", until=now + _REPLY_TIMEOUT)
                 out.append(Send(mate, PlaceWanted(entry_of(record)), LINK))
         return out
 
@@ -231,9 +237,9 @@ class SharedStorage:
         """Handle a member's reply with the location of its copy; empty means that it is on another disk."""
         found = next((lookup for lookup in self._open.values() if entry_of(lookup.record) == entry), None)
         if found is None or found.mate != mate or found.place:
-            return []
+            return []  # We did not request this from that mate, or it has already replied.
         if not place:
-            return self._ended(found, "its file lies on another disk", now)
+            return self._lookup_failed(found, "its file lies on another disk", now)
         # The member has replied, so clear the timeout; the local file check has none.
         found.place = place
         found.until = NEVER
@@ -246,9 +252,9 @@ class SharedStorage:
         if lookup is None or lookup.record != record:
             return []
         if path is None:
-            return self._ended(lookup, reason, now)
+            return self._lookup_failed(lookup, reason, now)
         del self._open[key]
-        out = self._ask(now)
+        out = self._start_lookups(now)
         if not self._may_show(record):
             self._shown.pop(key, None)
             return out
@@ -256,12 +262,12 @@ class SharedStorage:
         self._shown[key] = (Shown(record, path, lookup.mate), lookup.place)
         self._clear_failures(key)
         if before is not None and (before.record, before.path) == (record, path):
-            return out
+            return out  # A periodic check found no change.
         via = self._membership.name_of(lookup.mate)
         event = Tell(ArtifactShown(key.text, record.sequence, record.size, path, via))
         return [event, ReadableHere(record), *out]
 
-    def _ended(self, lookup: _Lookup, reason: str, now: float) -> Out:
+    def _lookup_failed(self, lookup: _Lookup, reason: str, now: float) -> Out:
         """Handle a failed lookup: stop showing the version, report it, and start the next lookups.
 
         An NFS client may not see a new file for a minute. So we download the version ourselves only once it
@@ -272,7 +278,7 @@ class SharedStorage:
         shown = self.shown(record.key)
         if shown is not None and shown.record == record:
             del self._shown[record.key]
-        out = self._ask(now)
+        out = self._start_lookups(now)
         if not self._may_show(record):
             return out
         unreadable_for = self._track_wait(self._unreadable, record, now)
@@ -287,7 +293,7 @@ class SharedStorage:
     def _give_up(self, record: Record) -> Out:
         """Treat this version as if we shared no disk, so that it is downloaded if wanted."""
         self._given_up[record.key] = record.sequence
-        return [WantChanged(record, True, "")] if self._rules.wanting(record) else []
+        return [WantChanged(record, wanted=True, code="")] if self._rules.wanting(record) else []
 
     def _track_wait(self, table: dict[ArtifactKey, tuple[int, float]], record: Record, now: float) -> float:
         """Return how long this version has been in `table`, adding it if it is new."""
@@ -300,12 +306,13 @@ class SharedStorage:
     def _wait_for_group(self, record: Record, now: float) -> bool:
         """Time our wait for the group to put this version on the disk; return whether it has timed out.
 
-        The first call that finds a linked holder starts the timer, and a call that finds none resets it.
+        The timer runs only while we have a link to some holder, from which we could download the version.
+        A call that finds no such link resets it.
         """
         if not any(self._dialing.linked(peer) for peer in self._replica_map.holders(record)):
             self._awaited.pop(record.key, None)  # no source to download it from
             return False
-        return self._track_wait(self._awaited, record, now) >= _PULLED + record.size / _PULLED_RATE
+        return self._track_wait(self._awaited, record, now) >= _GROUP_TIMEOUT + record.size / _GROUP_RATE
 
     # --- time ----------------------------------------------------------------------------------
 
@@ -314,14 +321,18 @@ class SharedStorage:
         out: Out = []
         for key, lookup in list(self._open.items()):
             if now >= lookup.until and self._open.get(key) is lookup:
-                out += self._ended(lookup, "its member does not say where it lies", now)
-        out += self._ask(now)
+                out += self._lookup_failed(lookup, "its member does not say where it lies", now)
+        out += self._start_lookups(now)
         if now >= self._scan_at:
             out += self._scan_batch(now)
         return out
 
     def _scan_batch(self, now: float) -> Out:
-        """Continue the scan of the catalog, or begin the next one."""
+        """Scan the next batch of the catalog for versions to show.
+
+        Each gets a lookup, unless the group has failed to download it in time. A new scan begins by checking
+        the files that are already shown.
+        """
         out: Out = []
         if self._scan is None:
             if not self.shares():
@@ -330,7 +341,7 @@ class SharedStorage:
                 self._scan_at = self._next_cycle(now)
                 return out
             out += self._recheck_shown()
-            self._scan = (record for record in list(self._catalog.listed()) if self._would_show(record))
+            self._scan = (record for record in list(self._catalog.listed()) if self._wants_to_show(record))
         for _ in range(self._settings.scan_batch):
             record = next(self._scan, None)
             if record is None:
@@ -340,7 +351,7 @@ class SharedStorage:
             if self.group_holder(record) is None and self._wait_for_group(record, now):
                 out += self._give_up(record)
             else:
-                out += self._consider(record, now)
+                out += self._queue_lookup(record, now)
         self._scan_at = now + self._settings.scan_pause
         return out
 
@@ -357,7 +368,7 @@ class SharedStorage:
             if not self._may_show(shown.record):
                 self._hide(key)
                 continue
-            self._open[key] = _Lookup(shown.record, shown.via, place, NEVER)
+            self._open[key] = _Lookup(shown.record, shown.via, place, until=NEVER)
             out.append(CheckLocation(shown.record, place, shown.via))
         return out
 

@@ -1,15 +1,12 @@
-"""Let a slow node finish a checkpoint that expires by count during its download.
+"""Let a slow node finish a checkpoint that later ones replace during its download.
 
-If new checkpoints come faster than a node can download one, every download would be cancelled by an expiry.
-So the downloads of one save per series go on for as long as they progress. The guard makes their sources
-keep those versions meanwhile, and this node afterwards, until it has a newer one.
+A trainer writes `step-100.pth`, `step-200.pth` and so on: a *series*. Each checkpoint *expires by count* when
+later ones replace it, under `newest: N` or in a folder that is shared with `mirror`. An expiry normally
+cancels the download. So a node that downloads more slowly than the trainer writes would never get any.
 
-Terms:
-
-- A *series* is the checkpoints that replace each other, such as `step-100.pth` and `step-200.pth`.
-- A *save* is the files that a program wrote together, such as a model and its optimizer.
-- A *claim* is a reason to keep a copy, such as a pin. The *guard* checks each removal against the claims.
-- A checkpoint expires *by count* when later ones replace it: under `newest: N`, or in a mirrored folder.
+Therefore one expired *save* per series may finish, for as long as its downloads progress. A save is the files
+that a program wrote together, such as a model and its optimizer. `guard.py` makes the sources keep those
+files during the download, and makes this node keep them until it has a newer checkpoint.
 """
 
 from collections.abc import Callable
@@ -24,7 +21,7 @@ from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
 
-_CHECK: Final = 5.0
+_CHECK: Final = 5.0  # seconds between checks that the downloads still progress
 
 
 class Stragglers:
@@ -41,27 +38,31 @@ class Stragglers:
         self._catalog = catalog
         self._transfer = transfer
         self._last_checkpoints = last_checkpoints
-        self._finishing: dict[Record, None] = {}
+        self._finishing: dict[Record, None] = {}  # expired versions whose downloads may finish
         self._due = NEVER
 
     def ended(self, key: ArtifactKey, now: float) -> Out:
         """Stop the download of an artifact that is no longer listed, unless it may finish.
 
-        `step-100` expires while we download it, and goes on. If `step-200` expires too while that download
-        still runs, `step-200` is stopped: only one save of a series may finish.
+        `step-100` expires while we download it, and the download continues. If `step-200` expires too before
+        `step-100` has arrived, the download of `step-200` is stopped: only one save of a series may finish.
         """
         record = self._transfer.under_way(key)
         if record is not None and self._may_finish(record, now):
             save = self._save_of(record)
-            others = [other for other in self._finishing if _are_rivals(other, record, save)]
-            if all(self._transfer.under_way(other.key) != other for other in others):
+            rivals = [other for other in self._finishing if _are_rivals(other, record, save)]
+            are_rivals_done = all(self._transfer.under_way(rival.key) != rival for rival in rivals)
+            if are_rivals_done:
                 self._finishing[record] = None
                 self._due = min(self._due, now + _CHECK)
-                return [effect for other in others for effect in self._stop(other, now)]
-        return self._end(key, now)
+                return [effect for rival in rivals for effect in self._revoke_permission(rival, now)]
+        return self._cancel_download(key, now)
 
-    def _end(self, key: ArtifactKey, now: float) -> Out:
-        """Stop a download. One that has expired by count is never resumed, so its partial file goes too."""
+    def _cancel_download(self, key: ArtifactKey, now: float) -> Out:
+        """Stop a download, and delete its partial file if the download will never be resumed.
+
+        That is so if the checkpoint has expired by count, unless its author only renamed it.
+        """
         wanted, newest = self._transfer.wanted(key), self._catalog.get(key)
         is_over = newest is not None and self._catalog.is_counted_out(newest) and not newest.life.renamed
         out = self._transfer.ended(key, now)
@@ -76,17 +77,17 @@ class Stragglers:
         is_wanted = not is_bundle(record) and self._last_checkpoints.is_last_of_series(record)
         return is_wanted and self._transfer.is_progressing(record, now)
 
-    def _stop(self, record: Record, now: float) -> Out:
+    def _revoke_permission(self, record: Record, now: float) -> Out:
         """Take back a download's permission to finish, and stop it unless its artifact is listed again."""
         del self._finishing[record]
-        return self._end(record.key, now) if self._catalog.is_unlisted(record.key) else []
+        return self._cancel_download(record.key, now) if self._catalog.is_unlisted(record.key) else []
 
     def wake(self, now: float) -> Out:
         """Give up the downloads that have stalled, and forget those that have ended."""
         out: Out = []
         for record in list(self._finishing):
             if not self._may_finish(record, now):
-                out += self._stop(record, now)
+                out += self._revoke_permission(record, now)
         self._due = now + _CHECK if self._finishing else NEVER
         return out
 
@@ -102,6 +103,6 @@ def _are_rivals(one: Record, other: Record, save_of_other: Members) -> bool:
     such as `step-100/rank0.pt` and `step-100/rank1.pt`.
     """
     is_same_save = save_of_other.files.get(one.name) == one
-    folders = numbered_folders(one.name)[-1:]
+    folders = numbered_folders(one.name)[-1:]  # the innermost one; empty if there is none
     is_same_step = one.origin != other.origin and folders and folders == numbered_folders(other.name)[-1:]
     return one != other and one.series == other.series and not (is_same_save or is_same_step)

@@ -3,22 +3,18 @@
 A trainer announces version 8 of a model, and its machine vanishes before any node has downloaded it. Readers
 should then get version 7, and not wait for ever.
 
-The catalog's newest record is current as long as a live member holds it, or may hold it: an origin that is
-alive but not linked has had no chance to announce its copy. Otherwise, after `GRACE`, the newest version that
-a live member does hold replaces it for downloads, repair and `wait`. `history` supplies the older records,
-but never any from before a withdrawal or an expiry.
+The version that downloads, repair and `wait` use is the *current* one. That is the newest in the catalog, as
+long as a living member or the *bucket* (optional object storage) has it. When none does, the artifact is a
+*suspect* for `GRACE` seconds. After that, the newest version that can still be downloaded becomes current:
+the *fallback*. If there is none, the artifact is *lost*. `history.py` supplies the older versions' records
+(their signed descriptions), but never any from before a withdrawal or an expiry.
 
-The state is derived from the replica map and the member list, so nothing is stored or sent. It is recomputed
+The result is `Placement.fallbacks`. It maps an artifact to its fallback, or to None if it is lost. An
+artifact whose newest version is current is absent from it.
+
+That table is derived from the replica map and the member list, so nothing is stored or sent. It is recomputed
 for one artifact when its copies change, and for all, in batches, when members change. An idle cluster causes
 no work, however many artifacts are lost.
-
-Terms:
-
-- A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
-  `sequence` the version number, and `root` the hash of the content.
-- The *bucket* is the cluster's optional object storage.
-- A *suspect* is an artifact whose newest version has no known holder, and whose grace period is running.
-- A *rollback* is a new version with an older one's content, so the holders of that one can serve it.
 """
 
 from collections.abc import Iterator
@@ -45,7 +41,7 @@ GRACE = 6.0  # seconds for links to open and holdings to arrive before a version
 FORGET_EPHEMERAL = 3600.0  # seconds until a departed ephemeral node is left out of health and metrics
 _SCAN_DELAY = 1.0  # Changes of membership within this time share one scan.
 _BATCH = 500
-_PAUSE = 0.01
+_PAUSE = 0.01  # seconds between two batches
 
 
 class Substitution:
@@ -61,10 +57,16 @@ class Substitution:
         self._fallbacks = placement.fallbacks
 
     def substitute(self, record: Record) -> Record | None:
-        """Return the version to download in place of a wanted one; None if there is nothing to get."""
+        """Return the version to download when `record` is wanted: itself, or its fallback.
+
+        Returns None if there is nothing to get: the artifact is lost, or we already hold or have evicted the
+        fallback. Also returns None if the download would destroy data in our copy.
+        """
         held = self._versions.visible(record.key)
         if held is not None and held.sequence == record.sequence and descent(held, record).may_lack_data:
-            return None  # It would overwrite our copy; `earlier.py` has its author renumber it.
+            # The author signed two versions with one sequence. This one would overwrite our copy, and may
+            # lack some of its data. Wait until `earlier.py` has made the author renumber its version.
+            return None
         if record.key not in self._fallbacks or self._catalog.get(record.key) != record:
             return record
         fallback = self._fallbacks[record.key]
@@ -93,10 +95,11 @@ class Survivors:
         # Artifacts that may have lost their last holder -> end of the grace period, earliest first.
         self._suspects: dict[ArtifactKey, float] = {}
         self._queried: set[ArtifactKey] = set()  # suspects whose older records have been requested
-        # Only a loss that this peer witnessed is reported: a newcomer does not log the cluster's past.
+        # Key hashes of the artifacts that we have seen with a holder or a living author. Only their loss is
+        # reported, so that a node that has just joined does not log the cluster's past losses.
         self._seen: set[bytes] = set()
         self._scan: Iterator[Record] | None = None
-        self._scan_at = self._rescan_at = NEVER
+        self._scan_at = self._rescan_at = NEVER  # when to continue the running scan, and to begin a new one
         self._decide_at = -NEVER
         self._gone_at: dict[PeerId, float] = {}  # members that left or died in the last hour
 
@@ -154,9 +157,10 @@ class Survivors:
         current = self._placement.current(newest)
         if current is not None and entry_of(current) == entry:
             self._suspect(newest, now)
-        root = version_of(entry)[1]
+        _, root = version_of(entry)
         for record in self._catalog.namesakes(newest.kind, newest.name):
-            # A rollback that is not complete anywhere depends on the copies of the older version.
+            # A rollback publishes an older version's content (`root`) again. Until some node has completed
+            # it, the copies of that older version are its only source, and this may have been the last.
             if record.root == root and is_rollback(record) and not self._catalog.unlisted(record):
                 self._suspect(record, now)
 
@@ -180,7 +184,11 @@ class Survivors:
         return self._placement.bucket.serves(record) or self._member_has(record)
 
     def _member_has(self, record: Record) -> bool:
-        """Return whether a living member holds, or may hold, this or a later version."""
+        """Return whether a living member holds, or may hold, this or a later version.
+
+        An author that is alive but has no link to us may hold it: it has had no chance to announce its copy.
+        An empty file needs no holder.
+        """
         if not record.size or self._inventory.complete(record.root) is not None:
             return True
         alive = self._membership.alive()
@@ -217,7 +225,8 @@ class Survivors:
             self._reset(key)
             return [] if before == newest else self._want(newest, now)
         in_bucket = self._placement.bucket.is_source_of(key)
-        if self._membership.seeds() and len(self._membership.members()) == 1 and not in_bucket:
+        is_joining = self._membership.seeds() and len(self._membership.members()) == 1
+        if is_joining and not in_bucket:
             return []  # We have not joined yet, so we know nothing about holders.
         out: Out = []
         fallback = None
@@ -225,12 +234,13 @@ class Survivors:
             if key not in self._queried:
                 out += self._history.request(key, now)
             fallback = next((record for record, _ in self._history.available(key)), None)
-        # A record that is still being requested may be a better choice, and partial copies of the newest
-        # version may add up to a whole one.
-        is_unread = (
+        awaits_bucket = (
             in_bucket and key not in self._queried and self._placement.bucket.described(key.hash) is None
         )
-        if is_unread or self._history.is_pending(key) or self._transfer.is_progressing(newest, now):
+        # Wait for another grace period if the bucket or a peer has yet to supply older records, which may
+        # give a better fallback. Also wait while the newest version is arriving: several peers' partial
+        # copies may add up to a whole one.
+        if awaits_bucket or self._history.is_pending(key) or self._transfer.is_progressing(newest, now):
             self._queried.add(key)
             self._suspects.setdefault(key, now + GRACE)
             return out
@@ -238,7 +248,8 @@ class Survivors:
         if fallback == before:
             return out
         self._fallbacks[key] = fallback
-        self._earlier.changed(now)  # The other files of its save may now need their previous versions.
+        # If `optimizer` falls back, readers also need the previous `model`, which was saved together with it.
+        self._earlier.changed(now)
         if fallback is None:
             return out + self._give_up(newest, now)
         return out + self._fall_back(newest, before, fallback, now)
@@ -247,7 +258,7 @@ class Survivors:
         """Stop downloading an artifact of which no version can be had, and report its loss once."""
         key = newest.key
         out: Out = []
-        # What the bucket has is out of reach for now, but not lost.
+        # If the bucket has a version (its `sequence` is not 0), the artifact is only out of reach for now.
         if (
             key.hash in self._seen
             and self._placement.is_lost(key)
@@ -261,8 +272,9 @@ class Survivors:
         """Download and repair `fallback` in place of the version that was current `before`."""
         key = newest.key
         out: Out = []
-        is_news = key.hash in self._seen and not self._membership.is_running_refused(key.origin)
-        if is_news and before is not None and before.sequence > fallback.sequence:
+        # An author whose release we refuse as too old is still running, and can return after an upgrade.
+        may_report = key.hash in self._seen and not self._membership.is_running_refused(key.origin)
+        if may_report and before is not None and before.sequence > fallback.sequence:
             out.append(Tell(VersionLost(key.text, before.sequence, fallback.sequence)))
         self._seen.add(key.hash)
         pending = self._transfer.wanted(key)
@@ -271,11 +283,13 @@ class Survivors:
         return out + self._want(newest, now) + self._repair.published(fallback, now)
 
     def _has_any_holder(self, key: ArtifactKey) -> bool:
+        """Return whether we or a living member hold any version of an artifact."""
         holders = self._replica_map.latest_held(key.hash)
         return bool(self._placement.held_sequence(key) or self._placement.living(holders))
 
     def _want(self, newest: Record, now: float) -> Out:
-        return [WantChanged(newest, True)] if self._rules.wants_now(newest, now) else []
+        """Request a download if we want the artifact. `Substitution` swaps in the fallback, if any."""
+        return [WantChanged(newest, wanted=True)] if self._rules.wants_now(newest, now) else []
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -292,7 +306,9 @@ class Survivors:
             self._scan, self._scan_at, self._rescan_at = iter(list(self._catalog.records())), now, NEVER
         if self._scan is not None and now >= self._scan_at:
             batch = list(islice(self._scan, _BATCH))
-            self._scan, self._scan_at = self._scan if len(batch) == _BATCH else None, now + _PAUSE
+            may_have_more = len(batch) == _BATCH
+            self._scan = self._scan if may_have_more else None
+            self._scan_at = now + _PAUSE
             for record in batch:
                 if record.key in self._fallbacks:
                     out += self._decide(record.key, now)

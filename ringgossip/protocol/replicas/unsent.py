@@ -1,13 +1,14 @@
 """Unsent versions: those that this node published, and that no other node or bucket has confirmed yet.
 
-Each version has the time of its oldest change. Under a steady writer the newest version is always young, so
-an artifact's lag is the age of the first version after the last confirmed one. Confirmations are not
-persisted: after a start, all our versions are unsent until their holders report them.
+A version is *confirmed*, or sent, once another node announces a verified copy of it or of a later one. A copy
+in the *bucket*, the cluster's optional object storage, counts too.
 
-A confirmed version stays sent when its holders go. That is a matter for repair, and for the drain.
+A program keeps writing a database. Version 40 is confirmed, and 41 to 55 are not. Version 55 is only seconds
+old, which says nothing about how far replication lags. So we keep the time of each unsent version's oldest
+change, and the *lag* is the age of version 41.
 
-A version is *confirmed* when a holder announces a verified copy of it, or of a later one. The *bucket* is the
-cluster's optional object storage, and *games* are databases and JSON Lines files.
+A confirmed version stays sent even if its holders die; `repair.py` and `drain.py` deal with that.
+Confirmations are not persisted: after a start, all our versions are unsent until their holders report them.
 """
 
 from collections.abc import Callable
@@ -27,20 +28,21 @@ _MAX_VERSIONS: Final = 64  # per artifact; beyond that, neighbours are merged, w
 @dataclass(slots=True)
 class _Version:
     record: Record
-    since: float
+    since: float  # the time of the oldest change that this version adds
 
 
 class UnsentVersions:
     """Tracks the unsent versions, and who could take them. It has no timers and no effects."""
 
     def __init__(self, context: Context, is_rejoining: Callable[[], bool]) -> None:
-        """`is_rejoining` returns whether a member of an earlier run has yet to be dialled."""
+        """`is_rejoining` returns whether we have yet to dial a member that we knew before our restart."""
         self._context = context
         self._placement = context.placement
         self._rules = context.rules
         self._is_rejoining = is_rejoining
         self._versions: dict[ArtifactKey, list[_Version]] = {}  # the oldest first
-        self._last_sent: dict[ArtifactKey, int] = {}  # the highest confirmed sequence of our games
+        # The highest confirmed sequence of each of our databases and JSON Lines files (`has_games`).
+        self._last_sent: dict[ArtifactKey, int] = {}
 
     def __contains__(self, key: ArtifactKey) -> bool:
         return key in self._versions
@@ -72,7 +74,7 @@ class UnsentVersions:
         """Forget the versions of an artifact that have been confirmed, or all if we no longer hold it."""
         versions = []
         for version in self._versions.pop(key, ()):
-            if not self._is_sent(version.record):
+            if not self._is_confirmed(version.record):
                 versions.append(version)
             elif KINDS[key.kind].has_games:
                 self._last_sent[key] = max(version.record.sequence, self._last_sent.get(key, 0))
@@ -82,18 +84,21 @@ class UnsentVersions:
             self._versions[key] = versions
 
     def is_sent(self, key: ArtifactKey, sequence: int) -> bool:
-        """Return whether this version of our games or a later one was confirmed, or none needs a copy."""
+        """Return whether a version of our database or JSON Lines file no longer waits for its first copy.
+
+        That is so if this or a later version was confirmed, or if the artifact needs no copies.
+        """
         return (
             key not in self._versions
             or not self._needs_copies(key)
             or self._last_sent.get(key, 0) >= sequence
         )
 
-    def _is_sent(self, record: Record) -> bool:
+    def _is_confirmed(self, record: Record) -> bool:
         """Return whether another node or the bucket has this version, or a later one.
 
-        If we keep it because rows were deleted afterwards, and the newest version may lack them, only the
-        version itself counts.
+        A program deletes rows after version 40, so we keep 40 as a *predecessor* of 41. While the newest
+        version may lack those rows, only a copy of 40 itself counts; `Placement` applies that rule.
         """
         if self._context.versions.is_predecessor(record):
             return bool(self._placement.confirmed(record) or self._placement.in_bucket(record))
@@ -104,6 +109,7 @@ class UnsentVersions:
         return {key: versions[0].since for key, versions in self._versions.items() if self._needs_copies(key)}
 
     def _needs_copies(self, key: ArtifactKey) -> bool:
+        """Return whether an artifact is still listed, and `copies:` or its strategy calls for a copy."""
         is_copied = self._rules.settings.copies_of(key.kind) or self._rules.plan(key.kind).copies
         return bool(is_copied) and not self._context.catalog.is_unlisted(key)
 
@@ -119,13 +125,14 @@ class UnsentVersions:
         joins. No member is known yet, but it is worth waiting for one.
         """
         membership, bucket = self._context.membership, self._rules.settings.bucket
-        if len(membership.alive()) <= 1 and (membership.seeds() or self._is_rejoining()):
+        is_alone = len(membership.alive()) <= 1
+        if is_alone and (membership.seeds() or self._is_rejoining()):
             return True
         if bucket is not None and bucket.write and kind in bucket.stored_kinds:
             return True
         not_left = (member for member in membership.members() if member.state is not MemberState.LEFT)
-        lost = (member.peer for member in not_left if self._rules.is_remembered(member.peer))
-        return any(self._takes(peer, kind) for peer in lost)
+        recently_lost = (member.peer for member in not_left if self._rules.is_remembered(member.peer))
+        return any(self._takes(peer, kind) for peer in recently_lost)
 
     def _takes(self, peer: PeerId, kind: str) -> bool:
         """Return whether another member may read this kind, and our rules allow pushing it there."""
