@@ -41,6 +41,7 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 
+WHOLE_FOLDER: Final = ""  # the scope that covers the whole mirror
 _NEXT_REQUEST: Final = 3.0  # seconds in which a node that downloads a commit goes on to its next file
 
 

@@ -29,7 +29,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.errors import ArtifactRefused, OperationFailed, TimedOut
-from ringgossip.folders.commits import Commit, Commits, FileState, overlaps
+from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState, overlaps
 from ringgossip.node.commits.listing import Listing, list_scope
 from ringgossip.node.commits.report import Report
 from ringgossip.node.commits.sending import POLL, Sender
@@ -43,7 +43,6 @@ from ringgossip.storage.delivery.contents import begins_with
 from ringgossip.storage.files.disk import free_bytes, store_error
 from ringgossip.storage.published.sources import is_missing
 
-_WHOLE_FOLDER: Final = ""  # as a scope, or as a name relative to the shared folder
 _SCAN_INTERVAL: Final = 1.0
 _MAX_SCAN_DUTY: Final = 0.05
 _MAX_PAUSE: Final = 30.0
@@ -356,7 +355,7 @@ class CommittedFolder:
         """
         top = self.share.folder
         try:
-            listing, changes = await self._scan(_WHOLE_FOLDER)
+            listing, changes = await self._scan(WHOLE_FOLDER)
         except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
             self._skipped.update(self, {str(top): f"{UNREADABLE_FOLDER}: {reason(error)}"})
             self.report.unreadable(is_missing=isinstance(error, FileNotFoundError))
@@ -429,9 +428,9 @@ class CommittedFolder:
         These are the uncommitted changes, the skipped files, and the unsigned or failed commits. If not even
         the scan finishes in time, the folder itself is among them.
         """
-        names = {_WHOLE_FOLDER}
+        names = {WHOLE_FOLDER}
         with trio.move_on_at(deadline):
-            async with self._turn(_WHOLE_FOLDER):
+            async with self._turn(WHOLE_FOLDER):
                 await self.judged()
             names = self.report.unsent()
             while self._commits.waiting:

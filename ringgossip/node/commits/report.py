@@ -21,14 +21,13 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.folders.commits import Commit, Commits
+from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits
 from ringgossip.folders.endings import is_abandoned, is_protected
 from ringgossip.node.commits.listing import Listing
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.problems import Problem, problem
 
-_WHOLE_FOLDER: Final = ""  # as a scope, or as a name relative to the shared folder
 _MAX_NAMES: Final = 20
 _REPORT_AFTER: Final = 60.0  # seconds for which a committed deletion may wait unreported
 
@@ -49,7 +48,7 @@ class Report:
             f"`ringgossip expire {self._quoted}` deletes the last copies of all that it lacks"
         )
         # The uncommitted changes, without the files that were only appended to.
-        self.changes = Commit(_WHOLE_FOLDER, files={}, deleted=set())
+        self.changes = Commit(WHOLE_FOLDER, files={}, deleted=set())
         self._skipped: list[str] = []
         self._lacking: list[Record] = []
         self._has_had_folder = False
@@ -89,13 +88,13 @@ class Report:
         If the folder is missing and no scan has ever found it, the drain does not fail. If it has vanished,
         the drain does: the user may have renamed the folder, with unsent files in it.
         """
-        self._skipped = [] if is_missing and not self._has_had_folder else [_WHOLE_FOLDER]
+        self._skipped = [] if is_missing and not self._has_had_folder else [WHOLE_FOLDER]
         self._lacking = []
 
     def committed(self, commit: Commit) -> None:
         """Stop reporting a commit's changes as uncommitted, without waiting for the next scan."""
         files = {name: file for name, file in self.changes.files.items() if name not in commit.files}
-        self.changes = Commit(_WHOLE_FOLDER, files, self.changes.deleted - commit.deleted)
+        self.changes = Commit(WHOLE_FOLDER, files, self.changes.deleted - commit.deleted)
 
     def unsent(self) -> set[str]:
         """Return the names for which a drain fails."""

@@ -25,7 +25,7 @@ from ringgossip.content.named_paths import link_metadata
 from ringgossip.content.record import Life, Record
 from ringgossip.content.saves import COMMITTED
 from ringgossip.errors import OperationFailed, RinggossipError, StoreError
-from ringgossip.folders.commits import Commit, Commits, FileState
+from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState
 from ringgossip.folders.sharing.reading import Reading, Unfinished
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.commits.copies import PREFIX_BYTES, Copies
@@ -39,7 +39,6 @@ POLL: Final = 0.05  # seconds, while a commit is on its way
 _SLOW_POLL: Final = 0.5  # while it waits for a node that takes it
 _MAX_DUTY: Final = 0.05  # the most of our time that polls may take; each may visit all files of a commit
 _RETRY: Final = 5.0
-_WHOLE_FOLDER: Final = ""  # as a scope
 
 
 class Sender:
@@ -190,7 +189,7 @@ class Sender:
                     self._due += [(commit, {}) for commit in commits.take_due(now)]
                 while self._due:
                     nursery.start_soon(self._sign, *self._due.pop(0))
-                pause = POLL if commits.is_in_transit(_WHOLE_FOLDER, now) else _SLOW_POLL
+                pause = POLL if commits.is_in_transit(WHOLE_FOLDER, now) else _SLOW_POLL
                 pause = max(pause, (trio.current_time() - now) / _MAX_DUTY)
                 with trio.move_on_after(math.inf if commits.is_idle else pause):
                     await self._wake.wait()
