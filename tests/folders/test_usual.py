@@ -35,8 +35,8 @@ def test_doubt_counts_the_saves_that_had_more(saves, current, doubt):
 
 def test_occasional_file_is_not_usual_but_has_usual_partners():
     usual = taught("last", "last best", "last", "last best")
-    assert usual.beside(["last"]) == shape_of(["last"])
-    assert usual.beside(["best"]) == shape_of(["last", "best"])
+    assert usual.expected_with(["last"]) == shape_of(["last"])
+    assert usual.expected_with(["best"]) == shape_of(["last", "best"])
 
 
 @pytest.mark.parametrize(

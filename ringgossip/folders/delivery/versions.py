@@ -11,7 +11,9 @@ of the optimizer. The folder should then get version 7 of both.
 - `newest`: will the newest save be whole once the downloads have finished?
 - `obtainable`: is there any whole save to fetch, even an older one?
 
-A *slot* is one path of the delivery folder, for which versions and authors compete.
+A *slot* is one path of the delivery folder, for which versions and authors compete. Partners always have
+one author. But if a second trainer has since published `model.pt`, its version has that slot, and the first
+trainer's files no longer wait for the name.
 """
 
 from collections.abc import Callable
@@ -44,7 +46,9 @@ class FolderVersions:
     @cached_property
     def here(self) -> WholeSaves:
         """The whole saves among the versions on this node, without those that wait for other machines."""
-        return self._choice(lambda slot: list(filterfalse(self._steps.obstacle, self._here(slot))))
+        return self._choice(
+            lambda slot: list(filterfalse(self._steps.obstacle, self._versions_on_this_node(slot)))
+        )
 
     @cached_property
     def newest(self) -> WholeSaves:
@@ -113,7 +117,8 @@ class FolderVersions:
     def has_partners(self, record: Record, among: WholeSaves) -> bool:
         """Return whether `among` has a version of each partner that `record` must wait for.
 
-        Unlike `among.choose(record.name)`, this also works if another author has a later file of that name.
+        `among.choose(record.name)` cannot answer that if another author has a later file of that name,
+        because `record` is then not among its candidates.
         """
         return all(map(among.choose, filter(self.is_needed, self.partners(record))))
 
@@ -159,18 +164,24 @@ class FolderVersions:
         def candidates(name: str) -> list[Record] | None:
             """Return a name's versions, the best first.
 
-            None means that no file waits for this name. [] means that it is missing, so its partners wait.
+            | the name | result |
+            |---|---|
+            | is not needed in this folder | None: no file waits for it |
+            | has no record or no available version yet | []: its partners wait |
+            | was deleted | its withdrawal, whose partners are the files that replace it; then our old copy |
             """
             slot = self.slot(name)
             if slot is None or not self.is_needed(name):
                 return None
             record = self._query.record(self._template._replace(name=name))
-            if record is None or not record.withdrawn:
-                return [] if record is None else versions(slot)
+            if record is None:
+                return []
+            if not record.withdrawn:
+                return versions(slot)
             # A `latest` names `step-5.pt` as its partner, which the trainer has since deleted. Once
             # `step-6.pt` is available, the withdrawal stands in for `step-5.pt`, so a slow reader can skip
             # that file. Until then, fall back on our copy, which we may keep as our last such checkpoint.
-            kept = filter(None, [self._local(slot)])
+            kept = filter(None, [self._preferred_copy(slot)])
             return [record, *filterfalse(self._steps.obstacle, kept)]
 
         def partners(record: Record) -> Partners:
@@ -192,9 +203,8 @@ class FolderVersions:
         newest = self._query.record(self._template._replace(name=partner))
         if newest is None or record.withdrawn or not is_committed(record):
             return False
-        # `life.since` is the sequence of the name's last withdrawal or expiry, or 0. Is `newest` the first
-        # version after one?
-        has_returned = 1 < newest.sequence == newest.life.since + 1
+        ended_at = newest.life.since  # the sequence of the name's last withdrawal or expiry, or 0
+        has_returned = ended_at > 0 and newest.sequence == ended_at + 1
         return has_returned and newest.life.published_at > record.life.published_at
 
     def _by_this_author(self, name: str) -> list[Record]:
@@ -208,15 +218,17 @@ class FolderVersions:
         """Return the version that readers should get: the latest, of any author, that can be fetched."""
         return self._query.counting_of(self._query.rivals(slot))
 
-    def _local(self, slot: Slot) -> Record | None:
+    def _preferred_copy(self, slot: Slot) -> Record | None:
         """Return the version on this node that an empty slot would get if partners did not matter."""
         chosen = self._query.delivery(slot, delivered=None, now=self._now)
         return chosen if isinstance(chosen, Record) else None
 
-    def _here(self, slot: Slot) -> list[Record]:
+    def _versions_on_this_node(self, slot: Slot) -> list[Record]:
         """Return a slot's versions on this node: the one to deliver first, then the older ones."""
         latest = self._latest_fetchable(slot)
         # A delivered version is on this node, even if `keep:` has evicted the stored copy that it came from.
-        newest = latest if latest and self._folder.has(slot, latest.root.hex()) else self._local(slot)
+        newest = (
+            latest if latest and self._folder.has(slot, latest.root.hex()) else self._preferred_copy(slot)
+        )
         held = list(filter(self._query.holds, self._obtainable(slot)))
         return held if newest is None else [newest, *(older for older in held if is_older(older, newest))]

@@ -78,7 +78,7 @@ class Changes:
                 is_open = name in self._marks.being_written and pattern_of(name) not in self._closed_patterns
                 habit.is_log = habit.looks_like_a_log(seen.signature, now, share, is_open=is_open)
 
-    def left_closed(self, name: str) -> None:
+    def note_sent_closed(self, name: str) -> None:
         """Note that a file was published without a writer, so the program closes such files."""
         put_newest(self._closed_patterns, pattern_of(name), None, MAX_PATTERNS)
 

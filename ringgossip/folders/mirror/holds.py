@@ -6,7 +6,7 @@ beside an old optimizer. So a truncated file *holds* back its *partners*: the fi
 
 Earlier *saves*, the sets of files that the program wrote together, show which those are. Names change from
 save to save, so they are compared by *pattern*: the path with its numbers and ids masked. A `Shape` is a
-`Counter` of patterns, such as one `model-#.pt` and one `optimizer-#.pt`. `Usual.beside(shape)` returns the
+`Counter` of patterns, such as one `model-#.pt` and one `optimizer-#.pt`. `expected_with(shape)` returns the
 shape that recent saves with these patterns had in common; it is empty if there were none. `usual <= shape`
 then means that `shape` has enough files of each pattern for a complete save.
 
@@ -62,7 +62,7 @@ class Holds:
         save.cut.add(cut)
         # After a restart, only the published records show what is usual.
         self._learner.catch_up()
-        if not self._usual.beside(save.files[cut]):
+        if not self._usual.expected_with(save.files[cut]):
             first = self._first_cuts.get(pattern_of(cut), save)
             put_newest(self._first_cuts, pattern_of(cut), first, MAX_PATTERNS)
 
@@ -73,7 +73,7 @@ class Holds:
         it holds all of its save, but only the first time: a file may fail its check in every save, and
         nothing would ever be sent.
         """
-        if usual := self._usual.beside(save.files[cut]):
+        if usual := self._usual.expected_with(save.files[cut]):
             intact = {name: shape for name, shape in save.files.items() if not self._unsent.is_cut(name)}
             # There are enough intact files for a whole save, so several saves have run together.
             if usual <= total(intact.values()):

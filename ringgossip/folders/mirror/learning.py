@@ -74,7 +74,7 @@ class Learner:
             # A record with `partners` was sent with other files, as part of a save. Assume that the program
             # closes such files: if one of this pattern stays open later, it is half written, and not a log.
             if record.life.partners:
-                self._changes.left_closed(record.name)
+                self._changes.note_sent_closed(record.name)
             habit = self._changes.habits.get(record.name)
             # A record does not list the files in a folder, so its shape is unknown unless our scan has it.
             is_unknown_folder = record.name.endswith("/") and record.name not in self._changes.states

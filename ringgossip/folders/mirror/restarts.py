@@ -60,8 +60,7 @@ class EarlierSaves:
         saves: list[list[str]] = []
         for later in by_quiet_moments({name: self._settling.modified(name) for name in names}, self._settle):
             shape = self._changes.shape(saves[-1] if saves else ())
-            # `beside` returns what saves with these patterns usually have.
-            lacking = (self._usual.beside(shape) - shape).keys()
+            lacking = (self._usual.missing_from(shape)).keys()
             patterns = self._changes.shape(later).keys()
             # The later files supply a missing pattern, and repeat none of which the save already has enough.
             if patterns & lacking and patterns & shape.keys() <= lacking:

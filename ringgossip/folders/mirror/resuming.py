@@ -4,8 +4,11 @@ Machines A and B each save their own files, their *share*, into checkpoint folde
 folder is a *step*, and is *joint* if it has several shares. B fails before it has sent its share of
 `step-6/`. The job must then resume from `step-5/`, and a file such as `latest` must name that step again.
 
-`step-6/` is *partial*: it lacks files that the job's previous step (`Step.before`) had. A step is *broken* if
-it is partial, or if no living node has one of its files.
+`step-6/` has fewer files than the job's previous step, `Step.before`, so its `lacks_files` is set. It is also
+*partial*, which means that readers wait for the rest. It stops being partial if the next step shows that the
+job now has fewer machines. A step is *broken* if it is partial, or if no living node has one of its files.
+
+`Step.files` is all that the folder has. `Step.saved` leaves out later additions, like an evaluator's results.
 
 The steps of a job have one *pattern*: the path with its numbers and ids masked, such as `step-#/`. A *record*
 is the signed description of one version of a file, and its *root* is the hash of the content.
@@ -43,15 +46,16 @@ class ResumePoint(NamedTuple):
 
         The job may have become smaller on purpose, or may have lost a machine. Only the user knows.
         """
-        step = earlier = self.step
-        while (full := earlier.before) is not None:
-            if earlier.lacks_files and full.is_joint and not step.has_all_of(full):
+        step = current = self.step
+        # Walk back through the job, to a point at which it became smaller.
+        while (previous := current.before) is not None:
+            if current.lacks_files and previous.is_joint and not step.has_all_of(previous):
                 advice = (
                     "unless the job has fewer ranks now, use that; if it was deleted here, "
                     "`ringgossip wait models NAME --delivered` brings back each file"
                 )
-                return f"{step.folder} has fewer files than {full.folder}; {advice}"
-            earlier = full
+                return f"{step.folder} has fewer files than {previous.folder}; {advice}"
+            current = previous
         return ""
 
 
@@ -67,6 +71,7 @@ def why_broken(step: Step, is_lost: Callable[[Record], bool]) -> str:
     if step.is_partial:
         return step.why_partial()
     # Lost files matter here only in a job on several machines, and with an earlier step to go back to.
+    # A step before that lacks files counts too: it may have one author only because the other has failed.
     is_of_a_job = step.before is not None and (
         step.is_joint or step.before.is_joint or step.before.lacks_files
     )
@@ -100,7 +105,8 @@ def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
     A `latest` that was sent with the broken `step-6/` probably names it, and the job cannot resume from
     there. The result is the same if it was sent with `point.step` too: nothing shows which one it names.
     """
-    # `since` is the sequence at which the name was last withdrawn or expired, or 0.
+    # A first version has overwritten nothing, so there is no earlier content to go back to. `since` is the
+    # sequence at which the name was last withdrawn or expired, or 0.
     is_first_version = record.sequence <= record.life.since + 1
     if is_first_version or record.life.published_at <= _first_published_at(point.step):
         return ""
@@ -179,7 +185,7 @@ def _advice(step: Step, path_of: Callable[[Record], str]) -> str:
     )
 
 
-def thinner_saves(models: Iterable[Record]) -> dict[Record, str]:
+def incomplete_save_warnings(models: Iterable[Record]) -> dict[Record, str]:
     """Return a warning for each file of the last step, if that step lacks files that earlier ones have.
 
     `step-6/` has a model but no optimizer, say. It was sent anyway, because the program may have meant that.
@@ -213,7 +219,8 @@ def _lacking(last: list[Record], earlier: list[list[Record]]) -> str:
     for files in earlier:
         usual.learn(shape_of(file.name for file in files))
     shape = shape_of(file.name for file in last)
-    if missing := usual.beside(shape) - shape:
+    if missing := usual.missing_from(shape):
         return f"the usual {names_text(sorted(missing))}"
+    # A folder that was published whole has one name, so compare the files inside it with earlier ones.
     alike = (old for files in reversed(earlier) for old in files if pattern_of(old.name) in shape)
     return next((f"files of {old.name}" for old in alike if any(is_thinner(new, old) for new in last)), "")

@@ -184,7 +184,6 @@ class Saves:
         unsent = [name for name in save.files if self._unsent.saves.get(name) is save]
         if not written or any(name in written and name in self._changes.was_open for name in unsent):
             return True
-        # `beside` returns what saves with these patterns usually have.
-        lacking = self._usual.beside(save.shape) - save.shape
+        lacking = self._usual.missing_from(save.shape)
         is_waiting = bool(unsent) and not any(map(self._unsent.is_cut, unsent))
         return is_waiting and total(written.values()).keys() <= lacking.keys()

@@ -14,8 +14,13 @@ together, but the trainer does not say when it has finished. There are two signs
 | lacks a usual file | after one settle time for each earlier save that had more; at most a minute |
 | is *overdue*: the folder is never quiet | after a minute, then each settle time; only its finished files |
 
-`unsent.saves` maps each changed file that is not sent yet to its save. Such a file is *due* unless something
-holds it back. `usual.beside(shape)` returns the usual shape of saves with these patterns.
+`unsent.saves` maps each changed file that is not sent yet to its save. Such a file may be:
+
+- *held*: it was saved together with a truncated file, and stays here until that is repaired or deleted;
+- *due*: neither held nor itself an unfinished checkpoint;
+- *refused*: its publication has failed, for example because this node lacks the right to its name.
+
+`settling.seen` has two times for it: `since` is its latest change, and `changed_at` its oldest unsent one.
 
 Before a node shuts down, a *drain* hands over its data, and shortens these waits. `settling.flushed_at` is
 when a drain last asked for this folder's files.
@@ -122,7 +127,7 @@ class Schedule:
             )
             if all(name in finished or self._unsent.was_refused(name) for name in coming):
                 # The files of this save that were published before the restart. The new records name them.
-                earlier = list(filter(self._unsent.has_left, save.sent))
+                earlier = list(filter(self._unsent.was_sent, save.sent))
                 yield Batch(names, earlier if len(names) + len(earlier) <= MAX_SAVE_FILES else ())
 
     def _take_current(self, now: float) -> Iterable[Batch]:
@@ -158,20 +163,24 @@ class Schedule:
         # The new records name the files of this save that were sent earlier, and readers wait for those too.
         # An overdue save names none: it may never end, and a new reader would wait for all it ever wrote.
         earlier = (
-            [] if is_overdue else [name for name in save.sent.keys() - due if self._unsent.has_left(name)]
+            [] if is_overdue else [name for name in save.sent.keys() - due if self._unsent.was_sent(name)]
         )
-        save.sent |= {name: save.files[name] for name in due if name in save.files}
+        self._note_sent(save, due, now, is_overdue=is_overdue)
+        yield Batch(settling.in_order(due, self._changes.states), sorted(earlier))
+
+    def _note_sent(self, save: Save, names: list[str], now: float, *, is_overdue: bool) -> None:
+        """Record that these files of a save are sent, and what it lacks, for `status` and for later saves."""
+        save.sent |= {name: save.files[name] for name in names if name in save.files}
         save.sent_at = now
         save.is_endless |= is_overdue
-        save.lacking = self._usual.beside(save.shape) - save.shape
+        save.lacking = self._usual.missing_from(save.shape)
         self.last_sent = save
-        for name in filterfalse(settling.scanner.being_written.__contains__, due):
+        for name in filterfalse(self._settling.scanner.being_written.__contains__, names):
             # The program closes such files, so one of this pattern that is open later is unfinished.
-            self._changes.left_closed(name)
+            self._changes.note_sent_closed(name)
         if is_overdue and len(save.sent) > _MAX_SENT:
             save.files = {name: shape for name, shape in save.files.items() if name not in save.sent}
             save.sent = {}
-        yield Batch(settling.in_order(due, self._changes.states), sorted(earlier))
 
     def _take_logs(self, ready: Collection[str], now: float) -> list[str]:
         """Return the changed logs to send along with a save, and have them read as far as they are written.
@@ -201,14 +210,16 @@ class Schedule:
         # `doubt` is the number of earlier saves that suggest a missing file; 1 for a new pattern.
         if is_flushed or quiet >= self._settle * self._usual.doubt(shape):
             return ""
-        return f"it lacks the usual {names_text(sorted(self._usual.beside(shape) - shape))}"
+        return f"it lacks the usual {names_text(sorted(self._usual.missing_from(shape)))}"
 
     def _is_complete(self, due: list[str], now: float) -> bool:
         """Return whether the due files are closed, and complete the current save or one of their own."""
         save = self._unsent.current
         if now - save.changed_at < QUIET_SECONDS or not all(map(self._changes.is_closed, due)):
             return False
-        return not self._usual.doubt(total((self._saved_again(due) or save.files).values()))
+        files = self._saved_again(due) or save.files
+        shape = total(files.values())
+        return self._usual.doubt(shape) == 0  # It has all usual files, and no new pattern.
 
     def _saved_again(self, due: list[str]) -> dict[str, Shape]:
         """Return the files written since the current save was sent, if they repeat a pattern; else {}.
@@ -257,7 +268,7 @@ class Schedule:
             return quiet >= self._settle or (quiet >= QUIET_SECONDS and self._changes.is_closed(name))
 
         finished = list(filter(is_finished, due))
-        awaited = self._usual.beside(self._changes.shape(set(due).difference(finished)))
+        awaited = self._usual.expected_with(self._changes.shape(set(due).difference(finished)))
         awaited |= self._shape_awaiting_a_file(due, now)
         return [name for name in finished if awaited.keys().isdisjoint(self._changes.shape([name]))]
 
@@ -268,9 +279,9 @@ class Schedule:
         wait then. They stop waiting if the program seems to have changed its layout: it writes more of them
         than usual, or adds none for a minute.
         """
-        unsent = self._changes.shape(due)
-        lacking = self._usual.beside(unsent) - unsent
-        usual = self._usual.beside(lacking)
+        unsent = self._changes.shape(due)  # say, a model and an unrelated plot
+        lacking = self._usual.missing_from(unsent)  # the optimizer
+        usual = self._usual.expected_with(lacking)  # the model and the optimizer, but not the plot
         written = [name for name in due if not usual.keys().isdisjoint(self._changes.shape([name]))]
         begun_at = max((self._settling.seen[name].changed_at for name in written), default=-math.inf)
         return usual if now < begun_at + LONGEST_WAIT and self._changes.shape(written) <= usual else Shape()

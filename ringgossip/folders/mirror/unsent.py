@@ -42,7 +42,7 @@ class Unsent:
         is_kept = name in self.held or name in self._settling.unfinished
         return seen.done != seen.signature and not is_kept
 
-    def has_left(self, name: str) -> bool:
+    def was_sent(self, name: str) -> bool:
         """Return whether a file was sent: it is published, and has not changed since."""
         seen = self._settling.seen.get(name)
         return seen is not None and seen.done == seen.signature and name not in self._settling.refused

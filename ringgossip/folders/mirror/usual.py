@@ -72,12 +72,16 @@ class Usual:
         """Return how many of the remembered saves had a pattern."""
         return len(self._shapes.get(pattern, ()))
 
-    def beside(self, patterns: Iterable[str]) -> Shape:
+    def expected_with(self, patterns: Iterable[str]) -> Shape:
         """Return the usual shape of the saves that have any of these patterns; empty if none is known."""
         usual = Shape()
         for shapes in self._histories(patterns):
             usual |= _in_common(shapes)
         return usual
+
+    def missing_from(self, shape: Shape) -> Shape:
+        """Return the usual files that a save with this shape lacks."""
+        return self.expected_with(shape) - shape
 
     def doubt(self, shape: Shape) -> int:
         """Return how strongly earlier saves suggest that a save with this shape is incomplete.

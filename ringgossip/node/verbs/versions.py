@@ -14,7 +14,12 @@ from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
-from ringgossip.folders.mirror.resuming import ResumePoint, broken_step_of, is_content_at, thinner_saves
+from ringgossip.folders.mirror.resuming import (
+    ResumePoint,
+    broken_step_of,
+    incomplete_save_warnings,
+    is_content_at,
+)
 from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
@@ -207,7 +212,7 @@ class VersionVerbs:
         about_folder = steps.killed_saves([point for point, _ in resumed])
         for series in own.step_folders({found.path: found.record for found in there}):
             await self._engine.pools.index.call(partial(touch_newest, series))
-        thinner = thinner_saves(found.record for found in there if kind == "models")
+        incomplete = incomplete_save_warnings(found.record for found in there if kind == "models")
         about_steps = {file: warning for point, warning in resumed for file in point.step.files}
         about_steps |= {
             found.record: (
@@ -220,7 +225,7 @@ class VersionVerbs:
         }
         there = [
             found._replace(
-                warning=about_steps.get(found.record) or found.warning or thinner.get(found.record, "")
+                warning=about_steps.get(found.record) or found.warning or incomplete.get(found.record, "")
             )
             for found in there
         ]
