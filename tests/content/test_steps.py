@@ -5,7 +5,9 @@ from artifacts import Origin, manifest_of
 
 from ringgossip.content.order import latest, mirror_series
 from ringgossip.content.record import Life, Record
+from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.steps import Steps
+from ringgossip.folders.mirror.resuming import broken_step_of, resume_points
 
 
 class Catalog:
@@ -81,3 +83,12 @@ def test_listed_step_is_not_whole_until_each_share_has_arrived():
 def test_reason_names_the_missing_machine():
     catalog = Catalog(HALF)
     assert catalog.steps.of(catalog.records[-1]).why_partial() == "s2/ lacks the files of b"
+
+
+def test_pointer_that_was_sent_with_two_broken_steps_belongs_to_the_later():
+    steps = Catalog("a:s8/model a:s8/rank0 b:s8/rank1 30 a:s9/model a:s9/rank0 30 b:s10/rank1").steps
+    (point,) = resume_points(steps, is_lost=lambda _: False)
+    save = pack_save([SavedFile(name, bytes(32), 1) for name in ("s9/model", "s10/rank1", "latest")])
+    life = Life(published_at=10**6, partners=save["latest"])
+    pointer = Origin("a").record(manifest_of(1), "latest", "models", life=life, sequence=2)
+    assert broken_step_of(pointer, point, steps) == "s10/"

@@ -100,7 +100,7 @@ def resume_points(steps: Steps, is_lost: Callable[[Record], bool]) -> Iterator[R
 
 
 def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
-    """Return the broken or expired step with which a file such as `latest` was sent; "" if none.
+    """Return the last broken or expired step with which a file such as `latest` was sent; "" if none.
 
     A `latest` that was sent with the broken `step-6/` probably names it, and the job cannot resume from
     there. The result is the same if it was sent with `point.step` too: nothing shows which one it names.
@@ -122,7 +122,7 @@ def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
     later = (folder for folder in folders if numbers(folder) > numbers(point.step.folder))
     # `inside` is empty once all files of a folder are withdrawn or expired.
     ended = {folder for folder in later if not steps.inside(folder)}
-    return max(ended | (folders & {step.folder for step in point.broken}), default="")
+    return max(ended | (folders & {step.folder for step in point.broken}), key=numbers, default="")
 
 
 def _first_published_at(step: Step) -> int:
