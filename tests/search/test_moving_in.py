@@ -155,6 +155,17 @@ async def test_publish_makes_a_copy_ours(start, a, b):
     assert listed(b) == ["a/job.db", "b/job.db"]
 
 
+@on(a=TRAINER, b=PLAYER)
+async def test_author_that_deleted_its_file_has_a_way_back(start, a, b):
+    original = await copied(a, b)
+    (a.work / "games/job.db").unlink()
+    with pytest.raises(TimedOut, match="if that is gone, wait without --delivered"):
+        await a.peer.wait_for("games", "job.db", delivered=True, timeout=30)
+    assert Path((await a.peer.wait_for("games", "job.db")).path).is_file()
+    await b.peer.publish("games", original)
+    await until_async(lambda: games(a) == Counter("12"))
+
+
 # --- what the node has is not delivered -----------------------------------------------------------
 
 

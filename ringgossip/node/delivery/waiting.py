@@ -154,7 +154,10 @@ async def wait_for_one(
                     return Found(record, path, f"a program has already taken {path} from this inbox")
     why = _obstacle(folder, slot) or "it is still being copied, or another version counts"
     if record.origin == engine.core.name and KINDS[record.kind].has_games:
-        why = "a node's own games are never delivered to it; open your own file"
+        why = (
+            "a node's own games are never delivered to it; "
+            "open your own file or, if that is gone, wait without --delivered"
+        )
     elif record.life.renamed:
         why = "its author has renamed the file; wait for its new name"
     if is_extract(record.key):
