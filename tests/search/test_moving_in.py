@@ -420,6 +420,49 @@ async def test_symlink_to_a_delivered_model_does_not_go_back(start, a, b):
     assert link.read_text() == "promoted" and "it is newer" in problems(b)["not_delivered"]
 
 
+READER = {"deliver": [MODELS | {"replace": True}]}
+two_trainers = on(a=READER | {"share": [MODELS]}, b={"share": [MODELS]}, c=READER)
+
+
+async def start_with(start, machine, text, days_ago, *, link=True):
+    await machine.stop()
+    model(machine, text, days_ago)
+    if link:
+        (machine.work / "models/best.bin").symlink_to("model.bin")
+    await start(machine)
+    await trio.sleep(40)
+
+
+@two_trainers
+async def test_published_symlink_follows_its_target_when_that_becomes_a_delivery(start, a, b, c):
+    await start_with(start, a, "stale", 30)
+    for text in "promoted", "promoted again":
+        model(b, text)
+        await trio.sleep(40)
+        assert (c.work / "models/best.bin").read_text() == text
+    assert (a.work / "models/best.bin").is_symlink() and problems(a).keys() <= {"cluster_too_small"}
+
+
+@two_trainers
+async def test_symlink_that_follows_a_delivery_does_not_replace_a_newer_file(start, a, b, c):
+    newest = model(c, "newest", 1, name="best.bin")
+    await start_with(start, a, "stale", 30)
+    await start_with(start, b, "less stale", 10, link=False)
+    assert Path((await c.peer.wait_for("models", "best.bin")).path).read_text() == "less stale"
+    assert newest.read_text() == "newest"
+
+
+@two_trainers
+async def test_symlink_to_a_delivery_does_not_take_its_name_back(start, a, b, c):
+    await start_with(start, a, "stale", 30)
+    model(b, "promoted", name="best.bin")
+    model(b, "promoted")
+    await trio.sleep(40)
+    model(b, "not promoted")
+    await trio.sleep(40)
+    assert (c.work / "models/best.bin").read_text() == "promoted"
+
+
 # --- seeing that it is done -----------------------------------------------------------------------
 
 

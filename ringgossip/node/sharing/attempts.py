@@ -220,7 +220,14 @@ class Attempts:
         seen = self.settling.seen[name]
         try:
             paths = dict.fromkeys((self.share.folder / name, self.scanner.top / name, real))
-            if self.deliveries is None or not any([await self.deliveries.owns(one) for one in paths]):
+            if self.deliveries is None:
+                return False
+            delivered = [path for path in paths if await self.deliveries.owns(path)]
+            if not delivered:
+                return False
+            if delivered == [real] and self._is_counting_link(name, real):
+                # No program has saved it here. Like a file found at startup, it must not replace a newer one.
+                seen.preexisting = True
                 return False
         except OperationFailed as error:
             self._note(name, signature, error, trio.current_time())
@@ -233,6 +240,17 @@ class Attempts:
                 self.copies.forget_content(name)
             self.settling.refused.pop(name, None)
         return True
+
+    def _is_counting_link(self, name: str, real: Path) -> bool:
+        """Return whether a name is a symlink to a model file, and readers get that name from us.
+
+        We published `best.pth`, and another trainer's model has since replaced its target. Unless the link is
+        published again, readers keep getting the old model under its name. A mirror sends only its own saves.
+        """
+        if self.share.kind != "models" or self.share.mirror or self.records is None:
+            return False
+        is_link_to_file = real != self.scanner.top / name and not name.endswith("/")
+        return is_link_to_file and self.records.is_counting(name)
 
     def _report_content(self, name: str, signature: Signature, outcome: Outcome) -> None:
         if self.copies is None:
