@@ -372,7 +372,7 @@ class Publisher:
             if share.kind == what.kind and Path(before).is_relative_to(share.folder):
                 name = share.name_of(str(Path(before).relative_to(share.folder)))
                 if name.removesuffix("/") == what.name.removesuffix("/"):
-                    return "both are shared, so rename one of them"
+                    return "that path is shared too and keeps the name, so rename this file"
         # The next run has a folder of its own, or the folder has moved.
         with suppress(OSError):
             if not what.is_committed and Path(before).stat().st_mtime_ns > what.source.stat().st_mtime_ns:

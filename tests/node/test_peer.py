@@ -18,7 +18,7 @@ from games import large_games
 from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.status import _text
-from ringgossip.config import PeerConfig
+from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.config.settings import DiskRules
 from ringgossip.errors import (
     CredentialsError,
@@ -206,6 +206,25 @@ async def test_unchanged_bytes_are_the_same_version_and_other_metadata_a_new_one
         assert (told.artifact.sequence, told.artifact.root) == (2, first.artifact.root)
         moved = bob.status()["counters"]["chunk_bytes_received"]
         assert moved == path.stat().st_size
+
+
+async def test_advice_for_one_name_in_two_shared_folders_works(config, tmp_path) -> None:
+    folders = tmp_path / "games", tmp_path / "selfplay"
+    for folder in folders:
+        (folder / "run").mkdir(parents=True)
+        (folder / "run/job.jsonl").write_text(f'{{"id": "{folder.name}"}}\n')
+    share = tuple(ShareFolder(kind="games", folder=folder) for folder in folders)
+
+    def sharing(name: str, *seeds: Address) -> PeerConfig:
+        return replace(config(name, *seeds), share=share if name == "alice" else ())
+
+    async with two_peers(sharing) as (alice, bob):
+        await until_async(lambda: alice.status()["shared"]["files"])
+        [refused] = alice.status()["shared"]["files"]
+        assert refused["reason"].endswith("rename this file")  # Renaming the other does not free the name.
+        path = Path(refused["path"])
+        path.rename(path.with_name("other.jsonl"))
+        await bob.wait_for("games", "run/other.jsonl", timeout=TIMEOUT)
 
 
 async def test_a_name_belongs_to_one_source_unless_replaced(config, tmp_path) -> None:
