@@ -21,7 +21,7 @@ from ringgossip._base.locations import CREDENTIALS, default_data
 from ringgossip._base.log import log
 from ringgossip.config import PeerConfig
 from ringgossip.config.environment import TOKEN_VARIABLE, existing_config
-from ringgossip.errors import OperationFailed, PeerMisbehaved, RinggossipError, UsageError
+from ringgossip.errors import ConfigError, OperationFailed, PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.tokens import (
     Joined,
@@ -86,6 +86,7 @@ class Joining:
         self._beside = beside
         self.moves = False  # whether a token of another cluster is accepted at startup
         self._needs_other_port: bool | None = None
+        self._config_had_text = False
 
     def load(
         self, read: Callable[..., PeerConfig], begun: Callable[[], PeerConfig] | None = None
@@ -95,6 +96,7 @@ class Joining:
         `begun` returns the result of a `read` that has already started.
         """
         path = existing_config(self._path)
+        self._require_not_emptied(path)
         if self._token is None and self._file is None:
             load = partial(read, path, data=self._data, **self._beside)
         else:
@@ -104,6 +106,20 @@ class Joining:
         if self._needs_other_port is None:
             self._needs_other_port = self._starts and _is_default_port_taken(config)
         return load(token={"listen": "0.0.0.0:0"}) if self._needs_other_port else config
+
+    def _require_not_emptied(self, path: Path | None) -> None:
+        """Raise `ConfigError` if the file is blank, and was not at an earlier load.
+
+        A full disk or a failed `... > node.yaml` leaves an empty file. That is valid where the credentials
+        supply the required keys, so a reload would stop all deliveries and lift all limits.
+        """
+        with contextlib.suppress(OSError):  # The loader reports it.
+            if path is None or not path.is_file():  # A pipe can be read only once.
+                return
+            if path.read_bytes().strip():
+                self._config_had_text = True
+            elif self._config_had_text:
+                raise ConfigError(f"{path} is empty: restore it, or write `{{}}` there to use the defaults")
 
     def _join(self, data: Path) -> tuple[Path, Joined]:
         """Join at startup. A node that has joined before needs nothing from its token file."""

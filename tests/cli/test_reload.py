@@ -104,3 +104,30 @@ def test_role_change_updates_the_plans(peer: PeerProcess, tmp_path: Path) -> Non
         peer.send(signal.SIGHUP)
         until(lambda times=times: peer.err.read_text().count("reloaded") == times)  # type: ignore[misc]
         assert plans() == (shown, told)
+
+
+def test_emptied_file_is_not_reloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_cluster(tmp_path, "alice")
+    monkeypatch.setenv("RINGGOSSIP_LISTEN", "127.0.0.1:0")
+    config = tmp_path / "alice/node.yaml"  # Beside the credentials, it needs no key.
+    config.touch()
+    peer = PeerProcess(config, "--data", str(tmp_path / "alice/node-data"), fork=False)
+
+    def reload(text: str) -> str:
+        before = peer.err.read_text()
+        config.write_text(text)
+        peer.send(signal.SIGHUP)
+        until(lambda: "reloaded: " in peer.err.read_text().removeprefix(before))
+        return peer.err.read_text().removeprefix(before)
+
+    try:
+        peer.ready()
+        assert "no reloadable key has changed" in reload("")
+        reload("role: training\n")
+        for blank in "", "\n":
+            assert f"not reloaded: {config} is empty" in reload(blank)
+        assert me(peer)["role"] == "training"
+        assert "not reloaded" not in reload("{}") + reload("# role: training\n")
+        assert me(peer)["role"] == "selfplay"
+    finally:
+        peer.kill()
