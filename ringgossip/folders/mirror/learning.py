@@ -89,7 +89,9 @@ class Learner:
             # one without. `Usual` would ignore that one as interrupted, and expect the extra files from us.
             if len(authors) > 1:
                 shapes = list({frozenset(shape.items()): shape for shape in shapes}.values())
-            for shape in [shape for shape in shapes if not any(map(self.usual.examples, shape))]:
+            # Choose them all first: learning one makes its patterns known.
+            unknown = [shape for shape in shapes if not any(map(self.usual.examples, shape))]
+            for shape in unknown:
                 self.usual.learn(shape)
 
 

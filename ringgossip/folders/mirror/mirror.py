@@ -6,12 +6,16 @@ withdrawal that makes it expire on all nodes. After `rm -r`, no successor remain
 
 We also decide when to release *our copy*, usually a descriptor that keeps the deleted file open.
 
-| the deleted file | its name ends | our copy |
-|---|---|---|
-| is replaced, or safe under a new name | now | is released with the name |
-| has a successor that no other node has yet | if no other node has or receives it | is released once idle |
-| has only successors that were deleted too | no | is released once idle |
-| has no successor | no | stays: it is the last complete checkpoint |
+| `Standing` | the deleted file | its name ends | our copy |
+|---|---|---|---|
+| `REPLACED` | is replaced | now | is released with the name |
+| `SUCCESSOR_UNSENT` | has a successor that is only here | if it was never sent | is released once idle |
+| `SUCCESSOR_DELETED` | has only successors that were deleted too | no | is released once idle |
+| `NO_SUCCESSOR` | has no successor | no | stays: it is the last complete checkpoint |
+
+In the second row, the trainer saves faster than we can send. If a file of the deleted save has reached no
+other node, and none is downloading that save, they should fetch its successor instead. A file that was only
+renamed ends once it is safe under its new name.
 
 Files that were saved together and deleted together get one `Verdict`, whose `standing` is their row in this
 table. Each name still gets its own withdrawal: expiring everything up to `step-5.pt` would also end an older
@@ -66,9 +70,9 @@ class Mirror:
         self._due = -math.inf
         self.is_tight = False  # The disk has no room for another save.
         # Deleted files that a job on several machines may need. We keep our copy even if other nodes have it.
-        self.needed_shares: set[Record] = set()
+        self.needed_by_job: set[Record] = set()
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
-        # Those of `needed_shares` that must outlast a restart. The caller copies them into the store.
+        # Those of `needed_by_job` that must outlast a restart. The caller copies them into the store.
         self.stranded: list[Record] = []
 
     @property
@@ -101,7 +105,7 @@ class Mirror:
         self._report.begin_pass(settling)
         self.last_good = []
         self.stranded = []
-        self.needed_shares = set()
+        self.needed_by_job = set()
         self.is_tight = self._share.mirrors_models and lacks_room_for_a_save(settling, free)
         self._copies.forget_released()
         # Drop the deletions of names that have ended or got new content since.
@@ -109,14 +113,18 @@ class Mirror:
         # Our own files, and those that we had received from a trainer that is now gone. No other node would
         # end that trainer's names, so we judge them like ours.
         deleted = self.absences.deleted_records() + self.absences.deleted_deliveries(now)
-        if not self.may_hold_space:
+        if not self.may_hold_space:  # This is no mirror, or no deletion is left to decide.
             return Decisions(ends=[], releases=[])
         return self._decide(settling, deleted, now, free)
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
         """Apply the table at the top to the `deleted` records, and note for `status` why any of them stay.
 
-        Whatever the table says, a checkpoint stays while a *pointer*, a file such as `latest.txt`, names it.
+        There are three exceptions:
+
+        - A checkpoint stays while a *pointer*, a file such as `latest.txt`, names it.
+        - Another author's file stays unless a save has deleted it.
+        - Our part of a checkpoint of several machines is not released when idle.
         """
         judge = self._judge
         pointers = self._pointers_by_target(settling)
@@ -125,10 +133,10 @@ class Mirror:
         ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
         # `unseen` names were published without `mirror`, and this mirror has never found their files. The
         # user may have offloaded them, so their absence ends nothing.
-        rotated = [
+        to_judge = [
             record for record in deleted if record not in ends and record.name not in self.absences.unseen
         ]
-        verdicts = judge.judge(settling, rotated, now)
+        verdicts = judge.judge(settling, to_judge, now)
         # A trainer deletes step 5 to make room, and is killed while it writes step 6. It needs step 5 back.
         self.last_good = judge.before_interrupted_saves(settling, verdicts)
         idle: list[Record] = []
@@ -143,7 +151,7 @@ class Mirror:
             if _is_named(verdict.records, pointers):
                 self._report.hold(verdict, NAMED, now)
             elif judge.may_end(settling, verdict, now) and not judge.may_be_a_mistake(settling, verdict):
-                # `may_end` is the table's second column. `may_be_a_mistake` protects another author's files,
+                # `may_end` is the table's third column. `may_be_a_mistake` protects another author's files,
                 # unless a save has deleted and replaced them. Our own files end even if they were deleted by
                 # hand or while the peer was down, but that is no rotation: see `_end`.
                 is_rotation = not judge.is_outside_a_save(settling, verdict)
@@ -158,11 +166,11 @@ class Mirror:
                 if self._copies.is_idle(verdict, now):
                     idle += verdict.records
             else:
-                self._keep_share(verdict, now)
-        self._keep_beside_other_trainers(rotated)
+                self._keep_our_part(verdict, now)
+        self._keep_beside_other_trainers(to_judge)
         # The idle copies, or all of them if the next save would not fit on the disk.
-        releases = self._copies.releasable(settling, rotated, idle, free)
-        self._copies.note_ended(record for record in rotated if record in ends)
+        releases = self._copies.releasable(settling, to_judge, idle, free)
+        self._copies.note_ended(record for record in to_judge if record in ends)
         return Decisions(list(ends.items())[:_BATCH], releases)
 
     def _keep_beside_other_trainers(self, deleted: list[Record]) -> None:
@@ -172,12 +180,12 @@ class Mirror:
         whose names have already ended also go into `stranded`.
         """
         query = self._query
-        self.needed_shares.update(filter(query.has_other_trainer, filter(query.is_ours, deleted)))
+        self.needed_by_job.update(filter(query.has_other_trainer, filter(query.is_ours, deleted)))
         ended = list(filter(query.has_other_trainer, filter(query.is_ours, self._copies.ending)))
-        self.needed_shares.update(ended)
+        self.needed_by_job.update(ended)
         self.stranded += ended
 
-    def _keep_share(self, verdict: Verdict, now: float) -> None:
+    def _keep_our_part(self, verdict: Verdict, now: float) -> None:
         """Keep our copy of our part of a deleted checkpoint that several machines have saved together.
 
         We and machine B each save half of `step-5/`, and our trainer deletes our half. B's copy of it is not
@@ -185,7 +193,7 @@ class Mirror:
         """
         self._report.hold(verdict, REASONS[verdict.standing], now)
         ours = list(filter(self._query.is_ours, verdict.records))
-        self.needed_shares.update(ours)
+        self.needed_by_job.update(ours)
         if verdict.standing is Standing.NO_SUCCESSOR:
             self.stranded += filterfalse(self._query.is_held_elsewhere, ours)
 
@@ -223,6 +231,6 @@ def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:
 def _end_of_renamed(record: Record) -> Life:
     """Return the terms of the withdrawal that ends the old name of a renamed file."""
     if record.life.versions > 1:
-        return Life(renamed=True)  # The name keeps its history.
+        return Life(renamed=True)  # The user has set `versions`, so the earlier ones must not expire.
     series = record.series or mirror_series(record.kind, record.name)
     return Life(expired=True, series=series, parts=record.life.parts, renamed=True)

@@ -46,8 +46,9 @@ class Folder(NamedTuple):
 def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:
     """Return whether a subfolder is published as a whole, unless it is excluded.
 
-    The setting `folders` decides if it is on. Otherwise the subfolder must be named like a checkpoint, or
-    `has_signs` must say that it looks like one.
+    The setting `folders` is True (all matching subfolders), a list of globs, False (none), or unset. If it is
+    unset, only a mirror of models `has_folders`: those that are named like a checkpoint, or that look like
+    one to `has_signs`.
     """
     if share.folders:
         return share.selects_folder(path)
@@ -63,10 +64,10 @@ def is_misjudged(name: str, folder: Folder, settling: Settling) -> bool:
     seen = settling.seen.get(name)
     has_settled = seen is not None and seen.last_found >= seen.since + settling.share.settle_seconds
     if folder.may_lack_shards and has_settled and name in settling.refused:
-        return True  # No copy is in progress, so the missing shards will not arrive.
-    if FIRST_SHARD in folder.files and seen is not None and seen.waited:
-        # `waited`: the folder's name conflicts with published names. Some of its files were published singly
-        # before the first shard appeared and showed that the folder is a checkpoint.
+        # Its format check has failed. No copy is in progress, so the missing shards will not arrive.
+        return True
+    if FIRST_SHARD in folder.files and seen is not None and seen.had_name_conflict:
+        # Some of its files were published singly, before the first shard showed that it is a checkpoint.
         return True
     # A folder that keeps changing because a log grows in it holds a whole training run.
     return settling.never_settles(name) and not folder.newest_has_checkpoint_format
@@ -115,13 +116,13 @@ class Completion:
             self._published.pop(name, None)
         for name, folder in found.items():
             previous = self._previous.setdefault(name, folder)
-            state = seen.get(name)
-            # While a folder is being published (`busy`), keep the state in which it was queued. Afterwards,
-            # `done` is that state's signature. Later scans are compared with that state to find deleted or
-            # overwritten files.
-            if state is not None and not state.busy:
+            progress = seen.get(name)
+            # Scan 1 finds the folder, and queues it. It is `busy` during scan 2, so `_previous` keeps what
+            # scan 1 found. By scan 3, `done` is the signature of that: it is what was published. Later scans
+            # are compared with it, to find deleted or overwritten files.
+            if progress is not None and not progress.busy:
                 self._previous[name] = folder
-                if state.done == previous.signature:
+                if progress.done == previous.signature:
                     self._published[name] = previous
             if last_file(name) in folder.files:
                 series = _series(name)
@@ -173,7 +174,7 @@ class Completion:
         share = self._share
         if share.complete not in ("", last) or (share.folders is True and not share.mirror):
             # The user has said what a whole folder is: one with another last file (`complete:`), or any
-            # matching folder (`folders: true`, as opposed to a list of globs).
+            # matching folder (`folders: true` outside a mirror, as opposed to a list of globs).
             return ""
         if last not in folder.files or not folder.files[last].size:
             first = self._first.get(_series(folder.name))

@@ -76,7 +76,7 @@ class Seen:
     done_at: float = -math.inf  # when the last attempt began that set `done`
     busy: bool = False  # it is queued for publication, or being published
     not_before: float = 0.0  # the earliest time for the next attempt
-    waited: bool = False  # its name conflicted with a published one, as `step-5/` does with `step-5/a.pt`
+    had_name_conflict: bool = False  # with a published name, as `step-5/` has with `step-5/a.pt`
     is_stump: bool = False  # it was refused as the remains of an interrupted save
     is_cut: bool = False  # it failed any check of its content
     left_at: float | None = None  # when its save was sent, if that was too large for one batch
@@ -464,10 +464,10 @@ class Settling:
         """Return whether a file undoes the withdrawal or expiry of its name even with the same content.
 
         It does if it was renamed to this name since startup, or if a conflicting name has kept it from being
-        published (`Seen.waited`).
+        published (`Seen.had_name_conflict`).
         """
         seen = self.seen[name]
-        return seen.waited or (name in self.renames.targets and not seen.preexisting)
+        return seen.had_name_conflict or (name in self.renames.targets and not seen.preexisting)
 
     def _is_abandoned(self, name: str) -> bool:
         """Return whether an unfinished save has been unchanged for so long that its writer seems gone."""

@@ -286,7 +286,7 @@ class Attempts:
                 self.records.backdate(published.record, seen.changed_at)
             if self.sidecars is not None and prepared.root == published.record.root:
                 self.sidecars.published(name, signature, published.record)
-            seen.done, seen.done_at, seen.waited = signature, started, False
+            seen.done, seen.done_at, seen.had_name_conflict = signature, started, False
             if prepared.evidence is Evidence.SNAPSHOT and seen.may_hide_a_write(signature, started):
                 seen.done = signature._replace(mtime=0)  # So it is read once more.
             seen.changed_at = started  # of whatever was written meanwhile
@@ -318,7 +318,7 @@ class Attempts:
             seen.not_before = now + max(_RETRY_SECONDS, now - started)
         except PathTaken as error:
             self.settling.refuse(name, signature, str(error))
-            seen.waited = True
+            seen.had_name_conflict = True
             seen.not_before = trio.current_time() + _RETRY_SECONDS
         except Postponed as error:
             self.settling.refuse(name, signature, error.reason)

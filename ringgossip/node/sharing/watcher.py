@@ -444,7 +444,7 @@ class SharedFolder:
 
     def needs_copy(self, record: Record) -> bool:
         """Return whether a job on several machines may need our copy of a deleted file."""
-        return self._names is not None and record in self._names.mirror.needed_shares
+        return self._names is not None and record in self._names.mirror.needed_by_job
 
     def expirable(self) -> list[Record]:
         """Return what the command `expire` ends."""

@@ -9,6 +9,9 @@ there are two exceptions:
   command sets `life.since` in the newest record: the last sequence that was withdrawn or has expired.
 - An author has *offloaded* `model.pth`: it deleted the file, and relies on the cluster to keep it. If another
   `model.pth` is published later and expires, the offloaded version can stay.
+
+An artifact expires by age, or because its author signs a record that says so, as for a rotated checkpoint.
+Every record that ends a name has the flag `withdrawn`, so that flag can go with `Unlisted.EXPIRED` too.
 """
 
 from collections.abc import Callable
@@ -40,9 +43,10 @@ class Endings:
     def ended(self, record: Record) -> str:
         """Return one word that says how a copy has ended; empty if it has not.
 
-        The word is a value of `Unlisted`, or `SUPERSEDED` for a predecessor of a finished file, such as a
-        model. After `withdraw --up-to 5`, a database's predecessor 4 is "withdrawn" while version 9 is
-        listed.
+        The word is a member of the string enum `Unlisted`, whose `NO` is the empty string; or `SUPERSEDED`
+        for a predecessor of a finished file, such as a model. After `withdraw --up-to 5`, a database's
+        predecessor 4 is "withdrawn" while version 9 is listed. So is one from before an expiry of its name,
+        because `life.since` does not say how the name had ended.
         """
         newest = self._catalog.get(record.key)
         if newest is None:
@@ -93,13 +97,14 @@ class Endings:
         last = record
         if not record.is_jsonl:
             is_earlier_file = descent(record, newest).is_separate
-            if not is_earlier_file or outlasts_expiry(record, newest):
+            if not is_earlier_file or outlasts_expiry(record, newest):  # An offloaded file stays.
                 return False
             epoch = (
                 held for held in self._versions.held(record.key) if not descent(record, held).is_separate
             )
             last = max([record, *epoch], key=lambda held: held.sequence)
         ends_at = newest.life._replace(published_at=last.life.published_at).expires_at
+        # 0 means never. `expired_until` is the present time, as far as other members confirm our clock.
         return 0 < ends_at <= self._catalog.expired_until
 
     def outlasts_its_name(self, record: Record) -> bool:

@@ -278,7 +278,7 @@ class Placement:
         return [*holders, self._me] if self.held_sequence(record.key) >= record.sequence else holders
 
     def rollback_sources(self, record: Record) -> list[PeerId]:
-        """Return the peers that can complete a rollback from their copy of the older version."""
+        """Return the peers that can serve a *rollback*, which republishes content that they still hold."""
         source = source_of(record)
         reader = None if source is None else self._rules.reader(record.signer)
         if source is None or (reader is not None and not reader.may_read(*source)):
@@ -359,13 +359,13 @@ class Placement:
             copies = max(copies, self._rules.plan(record.kind).copies)
         else:
             copies = max(0, copies - 1)  # Our own copy counts toward the target.
-        if not self.is_archived(record):
+        if not self.skips_spots(record):
             return copies
-        # Copies that only ephemeral nodes could hold are not missing.
+        # Copies that only ephemeral nodes could hold are not missing. The census counts the possible holders.
         census = self._rules.census_of(record)
         return census.without_spots(copies, (self._name, record.origin))
 
-    def is_archived(self, record: Record) -> bool:
+    def skips_spots(self, record: Record) -> bool:
         """Return whether this is a file that keeps changing, such as a database, and a lasting node holds it.
 
         Repair then skips the *spots*: the ephemeral nodes that would hold such a file only as a backup.
@@ -375,8 +375,8 @@ class Placement:
         return any(map(self.is_lasting, self.living(self.holders(self.current(record) or record))))
 
     def is_spared(self, peer: PeerId, record: Record) -> bool:
-        """Return whether a chosen holder need not get a copy: it is a spot without one, and `is_archived`."""
-        if not self._is_spot(peer, record.kind) or not self.is_archived(record):
+        """Return whether a chosen holder need not get a copy: it is a spot without one, and `skips_spots`."""
+        if not self._is_spot(peer, record.kind) or not self.skips_spots(record):
             return False
         return peer not in self.holders(self.current(record) or record)
 
@@ -438,7 +438,9 @@ class Placement:
         others = self.staying(self.confirmed(record))
         zone = self._home_zone(record, others)
         outside = (member for member in others if member.is_outside(zone))
-        if not me.is_outside(zone) or any(me.ephemeral or not member.ephemeral for member in outside):
+        # Another copy will do if it is as durable as ours: any if we are ephemeral, else a lasting one.
+        is_covered = any(me.ephemeral or not member.ephemeral for member in outside)
+        if not me.is_outside(zone) or is_covered:
             return []
         lasting = self.staying(member.peer for member in self.receivers(record) if not member.ephemeral)
         chosen = self._rules.pullers(record)
@@ -476,7 +478,7 @@ class Placement:
     def receivers(self, record: Record) -> list[Candidate]:
         """Return the live peers that we may push this version to, whether or not they already hold it."""
         me = self._rules.myself()
-        found, archived = [], not self.draining and self.is_archived(record)
+        found, archived = [], not self.draining and self.skips_spots(record)
         for peer in self._membership.alive():
             candidate = None if peer == self._me else self._rules.candidate(peer)
             if candidate is None or candidate.name == record.origin:
@@ -501,7 +503,7 @@ class Placement:
     def offer_to_skipped(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the nodes that repair skips, because a caller waits for `copies`.
 
-        Repair skips the chosen spots (`is_archived`), and the nodes that would replace an offline holder that
+        Repair skips the chosen spots (`skips_spots`), and the nodes that would replace an offline holder that
         is expected back. Only as many get an offer as the other chosen holders fall short of `copies`. Peers
         in `tried` get none, and those that get one are added to it.
         """
@@ -511,7 +513,8 @@ class Placement:
         untried = (peer for peer in alive if peer not in tried)
         skipped = [peer for peer in untried if peer not in pullers or self._is_spot(peer, record.kind)]
         out: Out = []
-        for peer in skipped[: max(0, copies - len(alive) + len(skipped))]:
+        shortfall = copies - (len(alive) - len(skipped))
+        for peer in skipped[: max(0, shortfall)]:
             tried[peer] = None
             out += self.offer_to(peer, record, insist=True)
         return out

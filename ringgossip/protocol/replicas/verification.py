@@ -100,19 +100,21 @@ class Verification:
         still_holding = {holder.peer for holder in holders}
         check.answers = {peer: granted for peer, granted in check.answers.items() if peer in still_holding}
         # The disks that have verified the version, or are expected to. No more than needed are asked.
-        done = {holder.place: None for holder in self.verified(check)}
+        counted_on = {holder.place: None for holder in self.verified(check)}
         out: Out = []
         for holder in holders:
-            if holder.place in done or len(done) >= check.copies:
+            if holder.place in counted_on or len(counted_on) >= check.copies:
                 continue
             if check.answers.get(holder.peer) is not False:
-                done[holder.place] = None
+                counted_on[holder.place] = None
             if now >= check.asked.get(holder.peer, -_REPEAT) + _REPEAT:
                 check.asked[holder.peer] = now
                 out += self._unsent.say(holder.peer, VerifyWanted(entry_of(record)))
-        if len(done) < check.copies and now >= check.offer_at:
-            if not check.offer_at or not self._is_pulled(record.root):
-                out += self._offer(check, check.copies - len(done))
+        if len(counted_on) < check.copies and now >= check.offer_at:
+            is_first_offer = not check.offer_at
+            # While an earlier offer is being downloaded, wait for that copy.
+            if is_first_offer or not self._is_pulled(record.root):
+                out += self._offer(check, check.copies - len(counted_on))
             check.offer_at = now + _REPEAT
         return out
 
@@ -126,6 +128,7 @@ class Verification:
         eligible = {node.peer: None for node in self.eligible(check.record.kind, check.record)}
         if all(peer in check.offered for peer in eligible):
             check.offered.clear()
+        # `offer` skips the peers in `offered`, so add those whose copies would not count.
         check.offered |= {peer: None for peer in self._membership.alive() if peer not in eligible}
         return self._placement.offer(check.record, count, check.offered, insist=True, backup=False)
 
