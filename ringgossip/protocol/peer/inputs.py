@@ -135,6 +135,7 @@ class PeerCore:
         """Announce that this node is leaving. The driver stops soon afterwards."""
         m = self.machines
         out = m.rumors.broadcast_own()  # Of several records in a row, only the first was sent at once.
+        out += m.replica_map.send_updates(now)  # Repair waits for us only if our copies are known.
         return finish(
             m, out + m.remembered.store(now) + m.membership.leave(now) + m.serving.account.close(), now
         )

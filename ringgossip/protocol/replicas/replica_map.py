@@ -210,7 +210,7 @@ class ReplicaMap:
         """Send all deferred announcements: a member has gone, and peers are about to recount copies."""
         return [send for peer in list(self._deferred) for send in self.send_deferred(peer)]
 
-    def _send_updates(self, now: float) -> Out:
+    def send_updates(self, now: float) -> Out:
         """Send the batched changes to every linked peer that has not been notified of all of them."""
         news, self._news, self._news_at = self._news, {}, NEVER
         if not news:
@@ -240,7 +240,7 @@ class ReplicaMap:
 
     def link_opened(self, peer: PeerId, now: float) -> Out:
         """Send our digest to a newly linked peer."""
-        out = self._send_updates(now)
+        out = self.send_updates(now)
         self._linked[peer] = now + self._interval * (0.75 + 0.5 * self._rng.random())
         self._due = None
         return [*out, self._digest_for(peer)]
@@ -260,10 +260,10 @@ class ReplicaMap:
 
     def wake(self, now: float) -> Out:
         """Send the updates and digests that are due."""
-        out = self._send_updates(now) if now >= self._news_at else []
+        out = self.send_updates(now) if now >= self._news_at else []
         if now < self._next_digest_at():
             return out
-        out += self._send_updates(now)
+        out += self.send_updates(now)
         self._backoff.failed()  # No error: this lengthens the pause between digests until `_announce` runs.
         for peer, due in self._linked.items():
             if now + _TOGETHER >= due:
@@ -303,7 +303,7 @@ class ReplicaMap:
                     return [], []  # rate limit: a full list is expensive
                 book.listed_at = now
                 self._deferred.pop(sender, None)
-                return self._send_updates(now) + self._list_all(sender), []
+                return self.send_updates(now) + self._list_all(sender), []
             case HoldingsList():
                 new = self._apply_list(self._book(sender), message)
                 return ([], []) if new is None else (self._overfull(sender), new)

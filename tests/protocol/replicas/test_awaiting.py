@@ -7,7 +7,7 @@ import pytest
 from cores import KB, core, drain, holders, told, world_of
 
 from ringgossip.content.record import ArtifactKey
-from ringgossip.events import CopiesMissing, TransferStarted
+from ringgossip.events import ArtifactCompleted, CopiesMissing, TransferStarted
 from ringgossip.protocol.core import Draft
 from ringgossip.protocol.replicas.awaiting import max_awaited
 from ringgossip.protocol.settings import RuleSettings
@@ -21,22 +21,30 @@ KEY = ArtifactKey("games", "p1", "games.db")
 WAIT = 200.0
 
 
-def fleet(wait: float = WAIT, size: int = 200 * KB, **trainer) -> World:
-    """Return a trainer and five players. One database is on its author, the trainer and two backups."""
+def empty_fleet(wait: float = WAIT, **trainer) -> World:
     rules = RuleSettings(repair_after_seconds=wait)
     players = [PeerSpec(f"p{index}", rules=rules) for index in (AUTHOR, *OTHERS)]
-    world = world_of(PeerSpec("trainer", role="training", rules=rules, **trainer), *players, carrier="pieces")
+    return world_of(PeerSpec("trainer", role="training", rules=rules, **trainer), *players, carrier="pieces")
+
+
+def fleet(wait: float = WAIT, size: int = 200 * KB, **trainer) -> World:
+    """Return a trainer and five players. One database is on its author, the trainer and two backups."""
+    world = empty_fleet(wait, **trainer)
     play(world, 20.0, size)
     assert len(backups(world)) == 2
     return world
 
 
+def add_game(world: World, size: int = 200 * KB) -> None:
+    manifest = world.next_content(AUTHOR, "games", KEY.name, size, changed=0.3)
+    content = (manifest.size, manifest.chunk_size, manifest.root, {})
+    draft = Draft(world.new_number(), "games", KEY.name, *content, revive=False, scanned=True)
+    world.submit(AUTHOR, draft, manifest)
+
+
 def play(world: World, seconds: float, size: int = 200 * KB) -> None:
     for _ in range(int(seconds / 10)):
-        manifest = world.next_content(AUTHOR, "games", KEY.name, size, changed=0.3)
-        content = (manifest.size, manifest.chunk_size, manifest.root, {})
-        draft = Draft(world.new_number(), "games", KEY.name, *content, revive=False, scanned=True)
-        world.submit(AUTHOR, draft, manifest)
+        add_game(world, size)
         world.run(10.0)
 
 
@@ -65,6 +73,17 @@ def test_absent_holder_is_replaced_only_after_the_wait(who, how) -> None:
     assert len(backups(world)) == 2 and not told(world, AUTHOR, CopiesMissing)
     play(world, 50.0)
     assert len(backups(world)) == 3
+
+
+def test_trainer_that_stops_just_after_its_first_copy_is_awaited() -> None:
+    world = empty_fleet()
+    world.run(10.0)
+    add_game(world)
+    while not told(world, TRAINER, ArtifactCompleted):
+        world.run(0.05)
+    world.leave(TRAINER)
+    play(world, WAIT - 10)
+    assert len(backups(world)) == 2
 
 
 def test_with_the_key_at_zero_a_stopped_player_is_replaced_at_once() -> None:
