@@ -38,6 +38,7 @@ def test_readme_commands_on_moosefs(disk):
 @pytest.mark.slow
 @pytest.mark.release
 @pytest.mark.skipif(not moosefs.is_available(), reason="needs root, /dev/fuse and MooseFS")
+@pytest.mark.timeout(1800)  # It runs thirteen slow tests.
 def test_tracker_misses_no_page_on_a_private_moosefs():
     tests = [
         "tests/storage/test_wal_tracker.py",

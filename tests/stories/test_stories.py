@@ -43,6 +43,7 @@ def test_a_small_story_keeps_its_promises(path: Path) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.timeout(1800)  # A seed of `hard_day` takes a minute, and other tests share the cores.
 @pytest.mark.parametrize("path", STORIES, ids=lambda path: path.stem)
 def test_several_seeds_pass_and_reach_the_target_events(path: Path, workers: Executor) -> None:
     batch = sweep(small(path), SEEDS, workers, jobs=JOBS)
