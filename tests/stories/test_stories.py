@@ -1,7 +1,7 @@
 """Every story in `simulations/`, scaled down, keeps its promises and reaches its target events.
 
-The gate runs one seed of each. A release runs about 200 in total, on two processes, and one seed of each
-story twice to check determinism.
+The gate runs one seed of each, except the long `hard_day`. A release runs about 200 in total, on two
+processes, and one seed of each story twice to check determinism.
 """
 
 from collections.abc import Iterator
@@ -20,6 +20,7 @@ pytestmark = pytest.mark.slow
 
 FOLDER = Path(__file__).parents[2] / "simulations"
 STORIES = sorted(FOLDER.glob("*.yaml"))
+SHORT_STORIES = [path for path in STORIES if path.stem != "hard_day"]
 # The last seed is the first one that a sweep runs twice.
 SEEDS = (*range(-(-200 // len(STORIES)) - 1), next(filter(is_run_twice, count())))
 JOBS = 2
@@ -36,7 +37,7 @@ def small(path: Path):
     return story if story.quick is None else story.scaled(story.quick)
 
 
-@pytest.mark.parametrize("path", STORIES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", SHORT_STORIES, ids=lambda path: path.stem)
 def test_a_small_story_keeps_its_promises(path: Path) -> None:
     outcome = run_seed(small(path), 0)
     assert outcome.passed, outcome.detail
