@@ -504,7 +504,7 @@ class World:
             held = other.disk.holdings.get((record.key, record.sequence))
             if other.name == name and held is not None and held.path == path and held.record == record:
                 if group is None or self.specs[other.index].storage_group != group:
-                    return "it lies on another disk"
+                    return "it is on another disk"
                 damaged = any(root == record.root for root, _ in other.disk.damaged)
                 return "it is damaged" if damaged else ""
         return "nothing is there"

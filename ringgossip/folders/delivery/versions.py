@@ -149,7 +149,7 @@ class FolderVersions:
     def lacks(self, slot: Slot, record: Record) -> bool:
         """Return whether a version has yet to be put into a slot.
 
-        A withdrawal has no file to put, and a file that a program has removed for good `stays_away`.
+        A withdrawal has no file to put, and a file that a program has permanently removed `stays_away`.
         """
         if record.withdrawn or self._folder.stays_away(slot, record):
             return False

@@ -239,7 +239,7 @@ class SharedStorage:
         if found is None or found.mate != mate or found.place:
             return []  # We did not request this from that mate, or it has already replied.
         if not place:
-            return self._lookup_failed(found, "its file lies on another disk", now)
+            return self._lookup_failed(found, "its file is on another disk", now)
         # The member has replied, so clear the timeout; the local file check has none.
         found.place = place
         found.until = NEVER
@@ -321,7 +321,7 @@ class SharedStorage:
         out: Out = []
         for key, lookup in list(self._open.items()):
             if now >= lookup.until and self._open.get(key) is lookup:
-                out += self._lookup_failed(lookup, "its member does not say where it lies", now)
+                out += self._lookup_failed(lookup, "its member does not say where it is stored", now)
         out += self._start_lookups(now)
         if now >= self._scan_at:
             out += self._scan_batch(now)
