@@ -35,9 +35,10 @@ class LastCheckpoints:
         self._inventory = context.inventory
         self._rules = context.rules
         self._versions = context.versions
-        # The inputs and the result of the last search in `_replacements`.
+        # The inputs and the results of the last search in `_replacements`.
         self._cached_for: object = None
-        self._cached: list[Record] = []
+        self._named: list[Record] = []  # files of the save that the withdrawal names
+        self._later: list[Record] = []  # without that save: another checkpoint of the series
 
     def is_last_of_series(self, record: Record) -> bool:
         """Return whether `newest: N` or a mirror has expired a replica, and nothing here replaces it yet."""
@@ -107,16 +108,22 @@ class LastCheckpoints:
         """
         successors = [self._catalog.get(end.key._replace(name=name)) for name in partners_of(end)]
         inputs = (successors, record.series, record.life.published_at, self._inventory.additions)
-        if inputs != self._cached_for or not all(map(self._inventory.holds, self._cached)):
+        is_cached = (
+            inputs == self._cached_for
+            and all(map(self._inventory.holds, self._named or self._later))
+            # `step-1` and `step-2` have the same inputs if they were published and deleted together.
+            # `step-2` replaces `step-1`, but not itself.
+            and all(self._succeeds(later, record) for later in self._later)
+        )
+        if not is_cached:
             save = self._whole_saves(end.key).save_of(end.name)
             # `WholeSaves` chooses a withdrawal as a name's version only once all its successors are here.
             has_successors = save[:1] == [end]
             versions = (file for file in save if not file.withdrawn) if has_successors else ()
             self._cached_for = inputs
-            self._cached = list(islice(versions, len(successors))) or self._later_in_series(
-                record, skip=partners_of(end)
-            )
-        return self._cached
+            self._named = list(islice(versions, len(successors)))
+            self._later = [] if self._named else self._later_in_series(record, skip=partners_of(end))
+        return self._named or self._later
 
     def _later_in_series(self, record: Record, skip: Collection[str]) -> list[Record]:
         """Return a list of one later checkpoint whose save and step folder are complete here; else empty.

@@ -111,6 +111,15 @@ def test_file_of_an_ended_folder_stays_until_the_next_folder_is_whole(node):
     assert not node.obstacle(state, Cause.EXPIRED)
 
 
+def test_last_of_checkpoints_that_were_published_and_deleted_together_stays(node):
+    series = mirror_series("models", "step-1")
+    held = [node.hold(f"step-{step}", series=series, published_at=1) for step in (1, 2)]
+    absent = SavedFile.of(node.know("step-3", series=series))
+    for record in held:
+        node.count_out(record, partners=pack_successors(record.name, [absent]))
+    assert [node.obstacle(record, Cause.EXPIRED) for record in held] == [None, Claim.LAST_OF_SERIES]
+
+
 def test_renamed_checkpoint_is_not_the_last_of_its_series(node):
     assert not node.obstacle(node.count_out(node.hold(series=SERIES), renamed=True), Cause.EXPIRED)
 
