@@ -44,8 +44,8 @@ def end_of(record: Record, how: Replaced, successors: Sequence[Record]) -> Life:
             # `heron.pt` replaces `otter.pt`. With a series for each name, nodes would keep every such file.
             # So they share the series of a placeholder name: in their folder if the successor is there too,
             # and else at the top of the mirror.
-            path = record.name.removesuffix("/")
-            folder = dirname(path) if dirname(path) == dirname(successors[0].name) else ""
+            old, new = (dirname(file.name.removesuffix("/")) for file in (record, successors[0]))
+            folder = old if old == new else ""
             series = mirror_series(record.kind, join(folder, "\0"))
     packed_successors = pack_successors(record.name, map(SavedFile.of, successors))
     return Life(expired=True, series=series, parts=record.life.parts, partners=packed_successors)
