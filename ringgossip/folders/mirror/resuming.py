@@ -17,6 +17,7 @@ is the signed description of one version of a file, and its *root* is the hash o
 import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
@@ -149,15 +150,19 @@ def earlier_pointer(content: bytes, later: Record, broken: str, step: Step) -> b
     """
     earlier = dict(zip(numbers(broken), numbers(step.folder)))
 
-    def renumber(digits: re.Match[bytes]) -> bytes:
+    def renumber(digits: re.Match[bytes], *, always_pad: bool) -> bytes:
         """Replace one number, and keep its zero padding: `0006` becomes `0005`."""
         number = earlier.get(int(digits[0]), int(digits[0]))
-        return b"%0*d" % (len(digits[0]) if digits[0].startswith(b"0") else 1, number)
+        is_padded = always_pad or digits[0].startswith(b"0")
+        return b"%0*d" % (len(digits[0]) if is_padded else 1, number)
 
-    guess = re.sub(rb"\d+", renumber, content)
-    # Hash the guess as a publication would. The step's records state the roots of the files sent with them.
-    root = Manifest(len(guess), later.chunk_size, hash_chunks(memoryview(guess), later.chunk_size)).root
-    return guess if is_content_at(step, later.name, root) else None
+    for always_pad in (False, True):  # `1000` may have followed `900` or `0900`.
+        guess = re.sub(rb"\d+", partial(renumber, always_pad=always_pad), content)
+        # Hash the guess as a publication would. A step's records state the roots of the files sent with them.
+        root = Manifest(len(guess), later.chunk_size, hash_chunks(memoryview(guess), later.chunk_size)).root
+        if is_content_at(step, later.name, root):
+            return guess
+    return None
 
 
 def partial_steps(steps: Steps, wall_time: float, path_of: Callable[[Record], str]) -> list[Problem]:
