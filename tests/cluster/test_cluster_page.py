@@ -53,6 +53,14 @@ def press(browser: Browser, key: str) -> None:
     browser.devtools("Input.dispatchKeyEvent", keys | {"type": "keyUp"})
 
 
+def test_download_without_a_rate_is_stalled_only_without_a_source(browser: Browser, cluster: Cluster) -> None:
+    address = f"127.0.0.1:{free_port('127.0.0.1')}"
+    cluster.node("watcher", status=address).start()
+    open_page(browser, address)
+    shown = browser.run("return [['giver'], []].map(from => pace({from, bytes_per_second: 0}))")
+    assert shown == ["waiting", "stalled"]
+
+
 def test_page_shows_an_artifact_arrive_and_a_peer_die(
     browser: Browser, cluster: Cluster, tmp_path: Path
 ) -> None:
