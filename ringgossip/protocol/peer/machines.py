@@ -392,7 +392,6 @@ class Machines:
             context,
             guard=self.guard,
             history=self.history,
-            earlier=self.earlier,
             repair=self.repair,
             unsent=self.unsent_versions,
             is_uploading=lambda: self.bucket.uploads.is_uploading(),

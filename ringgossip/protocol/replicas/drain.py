@@ -48,7 +48,7 @@ from ringgossip.protocol.replicas.copies import (
     are_enough,
     useful_domains,
 )
-from ringgossip.protocol.replicas.earlier import EarlierVersions, is_replicated
+from ringgossip.protocol.replicas.earlier import is_replicated
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.handover import Handover
 from ringgossip.protocol.replicas.history import History
@@ -146,7 +146,6 @@ class Drain:
         *,
         guard: Guard,
         history: History,
-        earlier: EarlierVersions,
         repair: Repair,
         unsent: UnsentVersions,
         is_uploading: Callable[[], bool],
@@ -157,7 +156,6 @@ class Drain:
         self._placement = context.placement
         self._guard = guard
         self._history = history
-        self._earlier = earlier
         self._repair = repair
         self._unsent = unsent
         self._is_uploading = is_uploading  # to the bucket; a drain waits for that too

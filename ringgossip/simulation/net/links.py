@@ -507,8 +507,10 @@ class Links:
             direction.closed = True
 
     def wake_stalled(self) -> None:
-        """Retry stalled streams after a route has changed, or after a restart, which resets their senders."""
-        """Retry stalled streams at their next retransmission, because a partition may have healed."""
+        """Retry stalled streams after a route has changed, or after a restart, which resets their senders.
+
+        Each stream resumes at its next retransmission.
+        """
         stalled, self.stalled = self.stalled, {}
         for direction in stalled:
             wait = self.network.stream_delay(direction.source, direction.target)
