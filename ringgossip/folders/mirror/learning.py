@@ -35,7 +35,7 @@ class Learner:
         self._unsent = unsent
         self._listed = listed
         self._node = node
-        self._has_read_catalog = False
+        self._is_caught_up = False
         self.usual = Usual()
 
     def learn(self, save: Save) -> None:
@@ -51,22 +51,23 @@ class Learner:
 
     def expect_records(self) -> None:
         """Note that the catalog may get examples that we have not read."""
-        self._has_read_catalog = False
+        self._is_caught_up = False
 
     def catch_up(self) -> None:
         """Read the catalog, if it may have new examples."""
-        if not self._has_read_catalog:
+        if not self._is_caught_up:
             self.read_catalog()
 
     def read_catalog(self) -> None:
         """Learn the unknown patterns from what is published: by an earlier run, or by another trainer.
 
         Each author's files are grouped into saves by the gaps between their times. Logs and files that are
-        rewritten all the time are left out.
+        rewritten all the time are left out. This also notes in `Changes` which patterns are not logs.
         """
-        # Files found at startup become examples once they are published. While any is due, read again later.
+        # Files found at startup become examples once they are published. While any still waits for that,
+        # `catch_up` has to read the catalog again.
         from_before = (name for name in self._unsent.saves if self._settling.seen[name].preexisting)
-        self._has_read_catalog = not any(map(self._unsent.is_due, from_before))
+        self._is_caught_up = not any(map(self._unsent.is_due, from_before))
         by_author: dict[str, dict[str, int]] = {}  # author -> name -> when its save was finished
         records = list(self._listed())
         finished = _finishing_times(records)
@@ -85,8 +86,9 @@ class Learner:
         for authors in ([by_author.pop(self._node, {})], list(by_author.values())):
             saves = (names for times in authors for names in by_quiet_moments(times, self._settle))
             shapes = [self._changes.shape(names) for names in saves]
-            # Count each distinct shape once. Rank 0 may have many saves with extra files, and rank 1 a single
-            # one without. `Usual` would ignore that one as interrupted, and expect the extra files from us.
+            # `Usual` takes a single smaller save among several larger ones for an interrupted one. Rank 0 may
+            # have many saves with extra files, and rank 1 just one without, so it would expect the extra
+            # files from us. To prevent that, count each distinct shape once.
             if len(authors) > 1:
                 shapes = list({frozenset(shape.items()): shape for shape in shapes}.values())
             # Choose them all first: learning one makes its patterns known.

@@ -63,7 +63,8 @@ class EarlierSaves:
             lacking = (self._usual.missing_from(shape)).keys()
             patterns = self._changes.shape(later).keys()
             # The later files supply a missing pattern, and repeat none of which the save already has enough.
-            if patterns & lacking and patterns & shape.keys() <= lacking:
+            supplied, repeated = patterns & lacking, patterns & shape.keys()
+            if supplied and repeated <= lacking:
                 saves[-1] += later
             else:
                 saves.append(later)

@@ -93,6 +93,8 @@ class Saves:
     def _observe(self, now: float) -> None:
         """Classify the changes of the last scan, and assign each written file to a save."""
         changes, scanner = self._changes, self._settling.scanner
+        # A *habit* is what we have observed of one file, such as that it is restless. `gone` maps each
+        # deleted name to its habit.
         changed, preexisting, gone = changes.scanned(now)
         # We did not see the files from before the start being written, so they are grouped by their mtimes.
         self._earlier.reconstruct(preexisting)
@@ -106,6 +108,7 @@ class Saves:
         saved = list(filterfalse(changes.goes_alone, changed))
         restless = [name for name in saved if changes.habits[name].is_restless]
         written = [name for name in saved if not changes.habits[name].is_restless]
+        # A restless file is tracked with the current save, but is none of the `files` that form its shape.
         self._unsent.saves |= dict.fromkeys(restless, self.current)
         self._forget(gone)
         if any(name in changes.was_open and name not in scanner.being_written for name in written):
@@ -129,13 +132,16 @@ class Saves:
             # `save.cut` has the files that looked truncated or unfinished. A file can recover without
             # changing: a rewritten shard looks unfinished only until the program writes the other shards and
             # `model.safetensors.index.json`. The save was not interrupted then.
-            if name in save.cut and not self._unsent.is_cut(name) and seen.since <= save.changed_at:
+            has_recovered = name in save.cut and not self._unsent.is_cut(name)
+            is_unchanged_since_save = seen.since <= save.changed_at
+            if has_recovered and is_unchanged_since_save:
                 save.cut.discard(name)
             habit = self._changes.habits[name]
             if habit.is_restless:
                 save.files.pop(name, None)
-            # It was published or refused as it is. A truncated file stays, to hold back the rest of its save.
-            if seen.done == seen.signature and not seen.is_cut:
+            was_published_or_refused = seen.done == seen.signature
+            # A file that has failed its format check stays, to hold back the rest of its save.
+            if was_published_or_refused and not seen.is_cut:
                 del self._unsent.saves[name]
 
     def _add(self, written: list[str], now: float) -> None:

@@ -16,7 +16,6 @@ files are still downloading, and leave the node with two halves. That takes two 
 
 from collections.abc import Collection
 from functools import partial
-from itertools import islice
 
 from ringgossip.content.markers import is_marker, is_marker_for_data
 from ringgossip.content.order import is_mirrored, position
@@ -44,7 +43,7 @@ class LastCheckpoints:
         """Return whether `newest: N` or a mirror has expired a replica, and nothing here replaces it yet."""
         newest = self._catalog.get(record.key)
         if not record.series or newest is None or not self._catalog.is_counted_out(newest):
-            return False
+            return False  # Neither `newest: N` nor a mirror has expired it.
         if 0 < newest.expires_at <= self._catalog.expired_until or newest.life.renamed:
             return False  # It has expired by age as well, or has another name now.
         if is_bundle(record) or self._versions.is_ours(record):
@@ -116,14 +115,18 @@ class LastCheckpoints:
             and all(self._succeeds(later, record) for later in self._later)
         )
         if not is_cached:
-            save = self._whole_saves(end.key).save_of(end.name)
-            # `WholeSaves` chooses a withdrawal as a name's version only once all its successors are here.
-            has_successors = save[:1] == [end]
-            versions = (file for file in save if not file.withdrawn) if has_successors else ()
             self._cached_for = inputs
-            self._named = list(islice(versions, len(successors)))
+            # Each later call checks that the cached files are still here, so keep only a few of a large save.
+            self._named = self._named_save(end)[: len(successors)]
             self._later = [] if self._named else self._later_in_series(record, skip=partners_of(end))
         return self._named or self._later
+
+    def _named_save(self, end: Record) -> list[Record]:
+        """Return the files of the save that a withdrawal names as its successor; none unless all are here."""
+        # `save_of` returns the version that it chooses for the name, and then all that this depends on. It
+        # chooses a withdrawal only once all its successors are here.
+        save = self._whole_saves(end.key).save_of(end.name)
+        return [file for file in save if not file.withdrawn] if save[:1] == [end] else []
 
     def _later_in_series(self, record: Record, skip: Collection[str]) -> list[Record]:
         """Return a list of one later checkpoint whose save and step folder are complete here; else empty.
@@ -180,8 +183,11 @@ class LastCheckpoints:
     def _succeeds(self, other: Record, record: Record) -> bool:
         """Return whether `other` is a later checkpoint of the series that can replace `record`.
 
-        Another file of the same checkpoint cannot, nor can a bundle of sidecars, an empty marker in place of
-        data, or a mirrored save that lacks some of the files.
+        Checkpoints are ordered by `position`: the time of saving, and then the numbers in their names.
+
+        Another file of the same checkpoint cannot replace it, nor can a mirrored save that lacks some of the
+        files. Nor can what has no weights: a *bundle* of small companions such as `model.pth.sha256`, or a
+        *marker* such as an empty `DONE`.
         """
         if other.key == record.key:
             return other.sequence > record.sequence
