@@ -14,6 +14,7 @@ from waiting import TIMEOUT, until
 from ringgossip.identity.authority import create_cluster
 
 FULL_DISK = {"disk": {"floor_bytes": 2**60}}
+ANY_DISK = {"disk": {"stop_percent": 100}}  # The disk that runs the tests may be over the default limit.
 
 
 @pytest.fixture
@@ -26,8 +27,8 @@ def cluster(sandbox: Sandbox) -> Iterator[Cluster]:
 def sharing(cluster: Cluster, run: Path, other: dict[str, Any] | None = None, **keys: Any) -> Node:
     """Start a node that shares the checkpoints in `run`, and a second one with the keys in `other`."""
     share = [{"kind": "models", "folder": str(run), "match": "*.pth", "settle_seconds": 0.1}]
-    node = cluster.node("a", share=share, copies=1, **keys).start()
-    cluster.meet(node, cluster.node("b", **(other or {})).start())
+    node = cluster.node("a", share=share, copies=1, **ANY_DISK | keys).start()
+    cluster.meet(node, cluster.node("b", **(other or ANY_DISK)).start())
     return node
 
 

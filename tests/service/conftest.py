@@ -8,6 +8,7 @@ import pytest
 from peers import CLUSTER, make_cluster
 
 from ringgossip.config import PeerConfig
+from ringgossip.config.settings import DiskRules
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 
@@ -22,12 +23,13 @@ def enrolled(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def config(enrolled: Path, tmp_path: Path) -> Callable[..., PeerConfig]:
     def make(node: str = "alice", **more: Any) -> PeerConfig:
+        usual = {"want": tuple(KINDS), "credentials": enrolled / node, "disk": DiskRules(stop_percent=100)}
         return PeerConfig(
             cluster=CLUSTER,
             node=node,
             data=tmp_path / node,
             listen=Address("127.0.0.1", 0),
-            **{"want": tuple(KINDS), "credentials": enrolled / node, **more},
+            **usual | more,
         )
 
     return make
