@@ -7,6 +7,7 @@ import sqlite3
 import time
 from collections import Counter
 from contextlib import closing
+from hashlib import sha256
 from pathlib import Path
 from random import Random
 from unittest import mock
@@ -406,6 +407,51 @@ async def test_checksum_of_a_users_model_is_set_aside_with_it(start, a, b):
     model(a, "saved")
     await until_async(lambda: ours.read_text() == "saved")
     assert not checksum.exists() and sorted(backups(b)) == ["of the old", "old"]
+
+
+@stale_trainer
+async def test_users_symlink_gives_way_with_a_checksum_that_the_author_lacks(start, a, b):
+    for machine in a, b:
+        (machine.work / "models/best.bin").symlink_to("model.bin")
+    checksum = model(b, "of the old", name="best.bin.sha256")
+    model(a, "saved")
+    await trio.sleep(40)
+    assert (b.work / "models/best.bin").read_text() == "saved" and not checksum.exists()
+
+
+with_checksums = on(
+    a={"share": [MODELS | {"sidecars": [".sha256"]}]}, b={"deliver": [MODELS | {"replace": True}]}
+)
+
+
+async def keeps_link(a, b, text):
+    """Promote a model with its checksums. Check the reader's, and return whether it still has its symlink."""
+    model(a, text)
+    digest = sha256(text.encode()).hexdigest()
+    for name in "model.bin.sha256", "best.bin.sha256":
+        model(a, digest, name=name)
+    await trio.sleep(40)
+    best = b.work / "models/best.bin"
+    assert (best.read_text(), Path(f"{best}.sha256").read_text(), problems(b)) == (text, digest, {})
+    return best.is_symlink()
+
+
+@with_checksums
+async def test_users_symlink_gives_way_once_its_checksum_is_outdated(start, a, b):
+    for machine in a, b:
+        (machine.work / "models/best.bin").symlink_to("model.bin")
+    model(b, sha256(b"first").hexdigest(), name="best.bin.sha256")
+    assert await keeps_link(a, b, "first")
+    assert not await keeps_link(a, b, "second")
+
+
+@with_checksums
+async def test_users_symlink_stays_if_its_checksum_is_a_symlink_too(start, a, b):
+    for machine in a, b:
+        (machine.work / "models/best.bin").symlink_to("model.bin")
+    (b.work / "models/best.bin.sha256").symlink_to("model.bin.sha256")
+    assert await keeps_link(a, b, "first")
+    assert await keeps_link(a, b, "second")
 
 
 @stale_trainer

@@ -179,7 +179,7 @@ class Delivery:
 
     def _is_this_version(self, users: Signature) -> bool:
         if self._is_link_to_model():
-            return self._ownership.has_behind_link(self._path, self._content)
+            return self._may_keep_link() and self._ownership.has_behind_link(self._path, self._content)
         is_watched = self._before == Entry.of(self._record)._replace(signature=users)
         return is_watched or self._ownership.has(self._path, users, self._content)
 
@@ -189,6 +189,18 @@ class Delivery:
             self._record.is_folder or self._content.target
         )
         return is_plain_model and (self._folder / self._path).is_symlink()
+
+    def _may_keep_link(self) -> bool:
+        """Return whether the sidecars beside the user's symlink fit this version.
+
+        `best.pth` follows its target, but a plain `best.pth.sha256` does not, and a loader would reject the
+        new model for it. On the version's author, such a file is the original.
+        """
+        published = self._order.published
+        if published is not None and published.key == self._record.key:
+            return True
+        self._sidecars.read()
+        return not self._sidecars.any_differs()
 
     def _require_link_is_wrong(self, users: Signature) -> None:
         """Raise `Blocked` while the target of the user's symlink may yet get this content.
@@ -243,7 +255,7 @@ class Delivery:
         if self._is_old_copy(users):
             self._remove_earlier_backup()
             return Found(users, is_superseded=True)
-        if self._is_link_to_model() and not order.mirrored:
+        if self._is_link_to_model() and not order.mirrored and self._may_keep_link():
             self._require_link_is_wrong(users)
         if self._is_copy_of_earlier_model(users):
             return Found(users, is_superseded=True)

@@ -9,7 +9,7 @@ from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, has_listed_
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.catalog.delivered import Content, Entry
 from ringgossip.storage.delivery.batch import Batch, Placed
-from ringgossip.storage.delivery.contents import write_file
+from ringgossip.storage.delivery.contents import signature_at, write_file
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged
 from ringgossip.storage.delivery.ownership import Ownership
@@ -52,6 +52,21 @@ class Sidecars:
         if Content.of_bytes(packed, bundle.record.chunk_size) != Content.of(bundle.record):
             raise SourceChanged(bundle.record, bundle.path)
         self._new = {self._order.path + suffix: data for suffix, data in unpack(packed).items()}
+
+    def any_differs(self) -> bool:
+        """Return whether a sidecar in the folder differs from the bundle's, and is no symlink.
+
+        With `replace`, a checksum file that the bundle lacks counts too, as in `outdated`.
+        """
+        checksums = [self._order.path + suffix for suffix in CHECKSUMS] if self._order.replace else []
+        return any(map(self._differs, filter(self._is_free, [*self._new, *checksums])))
+
+    def _differs(self, path: str) -> bool:
+        file = self._folder / path
+        if file.is_symlink() or (signature := signature_at(file)) is None:
+            return False
+        data = self._new.get(path)
+        return data is None or not self._ownership.has(path, signature, Content.of_bytes(data))
 
     def outdated(self, is_new: bool, is_superseded: bool, *, is_users: bool = False) -> list[str]:
         """Return the sidecars that must go before a new file is placed; raise `Blocked` if one may not.
