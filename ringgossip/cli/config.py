@@ -79,6 +79,10 @@ def check(config_path: Path | None, as_json: bool, **beside: str | None) -> None
     absent = dict.fromkeys(share.folder for share in config.share if not is_dir(share.folder))
     notices = [*config.notices, *(f"share: there is no folder {folder} on this machine" for folder in absent)]
     notices += _bucket_notices(config)
+    if path is not None and path.is_file() and not path.read_bytes().strip():
+        notices.append(
+            f"{path} is empty, so a peer would start with the defaults: restore it, or write `{{}}` there"
+        )
     for notice in () if as_json else notices:
         note(f"notice: {notice}")
     if problem is not None and not as_json:

@@ -172,6 +172,12 @@ def test_settings_of_a_machine_that_has_not_joined_are_checked_as_join_reads_the
     assert "bandwith" in mistake
 
 
+@pytest.mark.parametrize(("text", "is_noted"), [("\n", True), ("{}", False)])
+def test_config_check_notes_an_empty_file(capsys: Captured, text: str, is_noted: bool) -> None:
+    Path("node.yaml").write_text(text)
+    assert ("is empty" in str(answer("config check", capsys)["notices"])) == is_noted
+
+
 @pytest.mark.trio
 async def test_taken_status_port_fails_before_the_peer_opens() -> None:
     data = first_node().data
