@@ -419,6 +419,21 @@ async def test_users_symlink_gives_way_with_a_checksum_that_the_author_lacks(sta
     assert (b.work / "models/best.bin").read_text() == "saved" and not checksum.exists()
 
 
+@stale_trainer
+async def test_rollback_names_the_symlink_that_still_has_the_bad_model(start, a, b):
+    for machine in a, b:
+        (machine.work / "models/best.bin").symlink_to("model.bin")
+    for text in "good", "bad":
+        model(a, text)
+        model(a, text, name=f"archived-{text}.bin")
+        await trio.sleep(40)
+    [warning] = (await a.peer.rollback("models", "model.bin", to=1)).warnings
+    assert "best.bin" in warning and "archived" not in warning
+    assert not (await a.peer.rollback("models", "best.bin", to=1)).warnings
+    await trio.sleep(40)
+    assert (b.work / "models/best.bin").read_text() == "good"
+
+
 with_checksums = on(
     a={"share": [MODELS | {"sidecars": [".sha256"]}]}, b={"deliver": [MODELS | {"replace": True}]}
 )

@@ -3,6 +3,7 @@
 import shlex
 from itertools import chain
 
+from ringgossip._base.text import names_text
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.saves import SavedFile, members_of, pack_save, writing_order
@@ -43,6 +44,7 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
         saves[target] = yield from _save_of(m, target, deadline)
     restored = list(dict.fromkeys(chain(*saves.values())))
     later = later_saves.later_files(m, restored) if restored else []
+    replaced = m.catalog.latest(kind, name)
     results = []
     for target in sorted(targets, key=lambda record: record.size):
         results.append(
@@ -50,7 +52,27 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
         )
     warnings = tuple(warning for result in results for warning in result.warnings)
     warnings += tuple((yield from later_saves.warnings_of(m, restored, later, deadline)))
+    if replaced is not None and replaced.root != results[-1].record.root:
+        warnings += _same_content_warnings(m, replaced)
     return results[-1]._replace(warnings=warnings)  # The largest file stands for a folder.
+
+
+def _same_content_warnings(m: Machines, replaced: Record) -> tuple[str, ...]:
+    """Return a warning if other names were overwritten with the content that a rollback has replaced.
+
+    The symlink `best.pth` leads to `model.pth`, but has versions of its own, so its readers keep the bad
+    model. A name that never had other content, such as `step-200.pth`, has nothing to go back to.
+    """
+    names = sorted(
+        other.name
+        for other in m.catalog.with_root(replaced.kind, replaced.root)
+        if other == m.catalog.latest(other.kind, other.name) and other.sequence > other.life.since + 1
+    )
+    if not names:
+        return ()
+    return (
+        f"readers still get the replaced content as {names_text(names)}: roll back each name that they load",
+    )
 
 
 def _ended_files_in(m: Machines, slot: Slot) -> list[Slot]:
