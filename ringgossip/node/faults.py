@@ -12,6 +12,7 @@ import trio
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.compat import BaseExceptionGroup
 from ringgossip._base.log import log
+from ringgossip.errors import PeerGone
 
 _PROTOCOL = "ringgossip.protocol."
 # A failed background task restarts with exponential backoff, in seconds.
@@ -26,10 +27,14 @@ class Faults:
         self.last: str | None = None
 
     def contain(self, what: str, error: Exception) -> None:
-        """Log and count the `error` that aborted `what`, or re-raise it if it came from the protocol core."""
+        """Log and count the `error` that aborted `what`, or re-raise it if it came from the protocol core.
+
+        `PeerGone` is no bug: a task may wake up after the peer has closed, and before it is cancelled.
+        """
         if out_of_protocol(error):
             raise error
-        self.note(what, error)
+        if not _is_from_closing(error):
+            self.note(what, error)
 
     def note(self, what: str, error: Exception) -> None:
         """Log and count the `error` that aborted `what`. Never raises."""
@@ -57,6 +62,12 @@ def first_of(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
+
+
+def _is_from_closing(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_from_closing, error.exceptions))
+    return isinstance(error, PeerGone)
 
 
 def out_of_protocol(error: BaseException) -> bool:

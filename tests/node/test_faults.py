@@ -8,10 +8,12 @@ from facts import says
 from peers import CLUSTER, make_cluster
 from waiting import TIMEOUT, until_async
 
+from ringgossip._base.compat import ExceptionGroup
 from ringgossip.config import PeerConfig, ShareFolder
-from ringgossip.errors import OperationFailed
+from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.identity import Address
 from ringgossip.net.link import Link
+from ringgossip.node.faults import Faults
 from ringgossip.node.housekeeping import Housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import Publisher
@@ -84,3 +86,27 @@ async def test_a_broken_core_ends_the_peer(tmp_path) -> None:
         async with open_runtime_peer(config(tmp_path, "alice")) as alice:
             alice._engine.core.next_wakeup = None
             await trio.sleep(TIMEOUT)
+
+
+CLOSED = PeerGone("this peer was closed")
+
+
+@pytest.mark.parametrize(
+    ("error", "bugs"),
+    [
+        (CLOSED, 0),
+        (ExceptionGroup("", [CLOSED]), 0),
+        (ExceptionGroup("", [CLOSED, KeyError()]), 1),
+        (KeyError(), 1),
+    ],
+)
+async def test_task_that_only_meets_a_closed_peer_is_no_bug(error, bugs):
+    faults = Faults()
+
+    async def work():
+        running.cancel()
+        raise error
+
+    with trio.CancelScope() as running:
+        await faults.keep_running("a task", work)
+    assert faults.count == bugs
