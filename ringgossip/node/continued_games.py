@@ -19,6 +19,7 @@ import trio
 
 from ringgossip._base.locations import AUTHORITY
 from ringgossip._base.passes import SMALL_BYTES, rest_after
+from ringgossip._base.text import names_text
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.sharing.continuations import possible_continuations
@@ -71,10 +72,19 @@ class ContinuedGames:
         if not self._query.is_current_name(old.key):
             return f"the old one has ended, but is still delivered: {delete}"
         if old.origin == new.origin:  # It went before it could end the old name. `retire` would end both.
-            return f"start that node again if it renamed the file; else have your programs skip {old.name}"
+            names = names_text(self._renamed_on(old.origin))
+            return f"start that node again if it renamed the file; else have your programs skip {names}"
         return (
             f"`ringgossip retire {self._authority} --node {old.origin}` unlists all files of that node, "
             f"so check with --dry-run first; then {delete}"
+        )
+
+    def _renamed_on(self, node: str) -> list[str]:
+        """Return the names of a gone node whose games it has also published under a later name."""
+        return sorted(
+            old.name
+            for old, new in self._continued.items()
+            if old.origin == new.key.origin == node and self._is_double(old, new.key)
         )
 
     def _is_double(self, old: Record, new: ArtifactKey) -> bool:

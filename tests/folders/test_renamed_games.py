@@ -56,6 +56,15 @@ def test_other_names_are_compared_only_around_a_nodes_end():
     assert found == {"e": "vwx", "d": "evwx", "c": "devwx", "a": "a"}
 
 
+def test_file_of_a_gone_node_is_compared_with_its_rotated_names():
+    names = ["g.jsonl", "g.jsonl.2", "g.jsonl.1", "a.jsonl", "b.jsonl", "c.jsonl"]
+    files = [
+        Origin().record(manifest_of(1), name, metadata={EPOCH: name}, life=Life(published_at=at))
+        for at, name in enumerate(names, 1)
+    ]
+    assert dict(possible_continuations(files, lambda node: False))[files[0]] == files[1:3]
+
+
 def test_renamed_file_is_told_from_others_with_its_mtime():
     record = Origin().record(manifest_of(1), "old.jsonl", metadata={EPOCH: "x"}, life=Life(modified_ns=5))
     extra_bytes = {"b.jsonl": 9, "c.jsonl.1": 0, "d.jsonl": -1}

@@ -267,6 +267,7 @@ class Oracle:
         seen: set[str] = set()
         problems = machine.peer.status()["problems"]
         remedies = [problem["remedy"] for problem in problems if problem["code"] == "games_continued"]
+        to_skip = {word.rstrip(",") for remedy in remedies for word in remedy.partition(" skip ")[2].split()}
         for path in files_in(machine.inbox / "games"):
             if path.suffix == ".deleted":
                 yield Finding("deleted games are delivered", machine.name, path.name)
@@ -275,6 +276,8 @@ class Oracle:
             is_gone = all(path.parent.name != other.node for other in self.living)
             if is_gone and any(f"--node {path.parent.name}`" in remedy for remedy in remedies):
                 continue  # One warning stands for all files of a gone node.
+            if is_gone and path.name in to_skip:
+                continue  # The node was lost after it had sent a rotated file, but not yet the next one.
             found = labels_in(path)
             if any(self._history.items[label].is_ended for label in found):
                 continue  # `withdraw` deletes no delivery, and a successor may publish the same file.
