@@ -226,3 +226,17 @@ async def test_wal_without_a_database_is_reported(trainer, player, file, deliver
     async with trainer as alice, player("bob", alice) as bob:
         await until_async(delivered)
         assert "gone.db-wal" in " ".join(bob.status()["warnings"])
+
+
+@pytest.mark.parametrize("file", ["a.jsonl"], indirect=True)
+async def test_advice_names_each_file_that_a_gone_node_has_sent_again(trainer, player, file, delivered):
+    def advice():
+        return [problem.remedy for problem in alice.monitor.continued_games.problems()]
+
+    async with trainer as alice:
+        async with player("bob", alice):
+            await until_async(delivered)
+            for number in 1, 2:
+                Path(f"{file}.{number}").write_bytes(file.read_bytes())
+                await until_async(lambda count=number + 1: len(games_at(alice)) == count)
+        await until_async(lambda: any(text.endswith("skip a.jsonl and a.jsonl.1") for text in advice()))
