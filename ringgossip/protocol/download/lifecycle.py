@@ -153,11 +153,15 @@ class Lifecycle:
         return not any(reader.may_read(*held.key) for held in self._inventory.with_content(record.root))
 
     def _gives_way(self, pull: Pull, record: Record, now: float) -> bool:
-        """Return whether a download yields to another record that claims a different size for its root.
+        """Return whether a download yields to another record with the same root.
 
-        A root commits to size and chunk size, so one record is false. They alternate until a page verifies.
-        A record whose origin does not prove that it has the content yields too.
+        A root commits to size and chunk size, so if those differ, one record is false. They alternate until a
+        page verifies. A record whose origin does not prove that it has the content yields too. So does one
+        whose holders send nothing: they must not hold up another author's equal file.
         """
+        is_idle = pull.phase in ASKING and not pull.copying and now >= pull.last_progress + STALLED
+        if is_idle and not set(self._supply.holders(record)) <= set(self._supply.holders(pull.record)):
+            return True
         same = (pull.record.size, pull.record.chunk_size) == (record.size, record.chunk_size)
         if same and pull.vouches is None:
             return False
