@@ -59,6 +59,7 @@ CODES: Final = {
     "plain_text": WARNING,
     "not_published": WARNING,
     "games_in_doubt": WARNING,
+    "original_lost": WARNING,
     "save_in_doubt": WARNING,
     "lagging": WARNING,
     "bucket_dropped": WARNING,

@@ -21,6 +21,7 @@ from ringgossip.errors import TimedOut
 from ringgossip.folders.sharing.copies import Copies
 from ringgossip.node.publisher import Publisher
 from ringgossip.storage.delivery import equal_files, users_files
+from tests.node.bucket_restores import add_bucket
 from tests.search.quiet import until_quiet
 from tests.search.scenarios import MODELS, on, problems
 
@@ -148,6 +149,124 @@ async def test_drain_publishes_only_the_copies_that_would_be_lost(start, a, b, c
     assert "ended.jsonl" in problems(b)["original_withdrawn"]
     assert (await b.peer.drain(30)).complete
     assert listed(c) == ["a/safe.jsonl", "b/ended.jsonl"]
+
+
+async def copied_but_unsent(author, holder, name="job.db"):
+    """The author announces its version, and sends no chunk of it until it restarts."""
+    author.peer._engine.core.machines.serving.receive = lambda *_: []
+    original = play(author, name, 1, 2)
+    await trio.sleep(120)
+    copy = rsync(original, holder)
+    await trio.sleep(10)
+    assert listed(holder) == [f"{author.name}/{name}"]
+    return copy
+
+
+@on(a=PLAYER, b=PLAYER, c=TRAINER)
+async def test_drain_does_not_rely_on_the_word_of_an_author(start, a, b, c):
+    await copied_but_unsent(a, b)
+    assert (await b.peer.drain(90)).complete
+    await until_async(lambda: games(c) == Counter("12"))
+
+
+@on(a=PLAYER, b=PLAYER, c=TRAINER)
+async def test_drain_publishes_a_copy_whose_holders_do_not_pledge(start, a, b, c):
+    await copied(a, b)
+    await trio.sleep(120)
+    for holder in a, c:
+        holder.peer._engine.core.machines.retention.receive = lambda *_: []
+    assert not (await b.peer.drain(30)).complete
+    assert "b/job.db" in listed(c)
+
+
+@on(a=PLAYER, b=PLAYER, c=TRAINER, d=PLAYER, e=PLAYER)
+async def test_drain_publishes_no_old_copy_of_a_running_job(start, a, b, c, *others):
+    jobs = [play(a, f"job-{job}.db", job) for job in range(4)]
+    await trio.sleep(120)
+    for job in jobs:
+        rsync(job, b)
+    for game in range(20):
+        await trio.sleep(7)
+        for job in jobs:
+            play(a, job.name, f"later-{game}")
+    assert (await b.peer.drain(30)).complete
+    assert listed(c) == [f"a/{job.name}" for job in jobs]
+
+
+@on(a=PLAYER, b=PLAYER)
+async def test_audited_bucket_is_enough_for_a_copy(start, a, b):
+    await add_bucket(start, b)
+    await copied(a, b)
+    await trio.sleep(120)
+    await a.stop(cleanly=True)
+    assert (await b.peer.drain(30)).complete
+    assert listed(b) == ["a/job.db"]
+
+
+@on(a=TRAINER, b=PLAYER)
+async def test_pledge_of_the_only_trainer_is_enough_for_a_copy(start, a, b):
+    await copied(a, b)
+    assert (await b.peer.drain(30)).complete
+    assert listed(a) == ["a/job.db"]
+
+
+@on(a=PLAYER, b=PLAYER, c=TRAINER)
+async def test_copy_that_a_drain_finds_needs_pledges_too(start, a, b, c):
+    copy = await copied_but_unsent(a, b)
+    copy.unlink()
+    await trio.sleep(10)
+    rsync(a.work / "games/job.db", b, "late.db")
+    assert (await b.peer.drain(90)).complete
+    assert "b/late.db" in listed(c)
+
+
+losing_the_author = on(a=PLAYER, b=PLAYER | {"repair_after_seconds": 200}, c=TRAINER)
+
+
+@losing_the_author
+async def test_copy_of_a_lost_version_is_published_and_counts_once_when_its_author_returns(start, a, b, c):
+    copy = await copied_but_unsent(a, b)
+    await a.stop()
+    await trio.sleep(40)
+    assert str(copy) in problems(b)["original_lost"] and listed(c) == ["a/job.db"]
+    await trio.sleep(240)
+    assert games(c) == Counter("12") and "original_lost" not in problems(b)
+    await start(a)
+    await trio.sleep(60)
+    assert games(c) == Counter("12")
+
+
+@losing_the_author
+async def test_copy_stays_unpublished_if_its_author_returns_in_time(start, a, b, c):
+    await copied_but_unsent(a, b)
+    await a.stop()
+    await trio.sleep(100)
+    await start(a)
+    await trio.sleep(200)
+    assert listed(c) == ["a/job.db"] and games(c) == Counter("12") and "original_lost" not in problems(b)
+
+
+@losing_the_author
+async def test_copy_is_published_if_only_an_earlier_version_survives_also_after_a_restart(start, a, b, c):
+    play(a, "job.db", 0)
+    await until_quiet()
+    await copied_but_unsent(a, b)
+    play(a, "job.db", 3)
+    await trio.sleep(120)
+    await a.stop()
+    await b.stop(cleanly=True)
+    await start(b)
+    await trio.sleep(300)
+    assert games(c).keys() == set("012")
+
+
+@losing_the_author
+async def test_node_that_is_cut_off_publishes_no_copy(start, a, b, c):
+    await copied_but_unsent(a, b)
+    await a.stop()
+    await c.stop()
+    await trio.sleep(300)
+    assert listed(b) == ["a/job.db"]
 
 
 @on(a=PLAYER, b=PLAYER)

@@ -10,14 +10,17 @@ sixteen times. So a file that we do not list, and that equals another author's v
 | it is touched, or copied again | stays a copy |
 | its content changes | is judged again |
 | the user publishes it | is ours |
-| this machine is drained, and no other is known to keep those games | is published |
+| that version is lost | is judged again after `repair_after_seconds` |
+| this machine is drained, and too few others pledge to keep those games | is published |
 
 A *record* is the signed description of one version, and its *root* is the hash of the content. We *list* a
 name if we have published it, and it has not been withdrawn or expired. A machine is *drained* before it is
 shut down: it hands over the data that only it has.
 """
 
+from collections.abc import Iterable
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
@@ -25,9 +28,11 @@ from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.catalog.authorship import ALONE, UNHEARD
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.replicas.copies import Purpose
 
 _PROGRESS: Final = 1000  # more new records than the players of a cluster publish in `UNHEARD` seconds
+# Fifteen trainers miss the same version at once. Each adds its own share of these seconds to its wait, so
+# that the first to publish its file spares the others.
+_STAGGER: Final = 30.0
 
 
 class Copy(NamedTuple):
@@ -42,6 +47,7 @@ class Copies:
 
     def __init__(self, kind: str, core: PeerCore, now: float) -> None:
         self.remembered: dict[str, Copy] = {}  # also those that are gone: their disk may only be unmounted
+        self.lost: dict[str, float] = {}  # the copies whose version is lost, and since when
         self._kind = kind
         self._node = core.name
         self._query = core.query
@@ -86,7 +92,7 @@ class Copies:
         equal = [record for record in query.with_root(self._kind, root) if self._carried_by(record)]
         if any(record.origin == self._node for record in equal):
             return None
-        return next((record for record in equal if not query.is_drained() or self.is_safe(record)), None)
+        return next(iter(equal), None)
 
     def is_orphan(self, name: str) -> bool:
         """Return whether a copy's original was withdrawn or retired, and no author lists it or its name."""
@@ -98,18 +104,43 @@ class Copies:
         ends = (record for record in (*equal, *query.named(self._kind, name)) if not record.life.renamed)
         return any(query.unlisted(record) in (Unlisted.WITHDRAWN, Unlisted.RETIRED) for record in ends)
 
-    def is_safe(self, version: Record) -> bool:
-        """Return whether the games of another author's version would outlast this machine."""
-        query, newest = self._query, self._carried_by(version)
-        return newest is not None and query.can_be_left(newest) and query.is_safe(newest, Purpose.DRAIN_HELD)
+    def to_rely_on(self, versions: Iterable[Record]) -> Record | None:
+        """Return one of these equal versions whose games readers get, for a drain to confirm."""
+        return next(filter(self._carried_by, versions), None)
+
+    def is_lost(self, versions: Iterable[Record]) -> bool:
+        """Return whether readers should get a copy's games from one of these equal versions, but cannot."""
+        listed = [version for version in versions if self._listed_as(version)]
+        return bool(listed) and not any(map(self._carried_by, listed))
+
+    def poll_lost(self, names: Iterable[str], now: float) -> list[str]:
+        """Note the copies whose versions are lost now, and return those that have waited long enough.
+
+        To a node that is cut off, everything looks lost. So the wait begins only once a receiver is there.
+        """
+        since = self.lost if self._query.has_receiver(self._kind) else {}
+        self.lost = {name: since.get(name, now) for name in names}
+        wait = self._query.rule_settings().repair_after_seconds
+        wait += min(_STAGGER, wait) * crc32(self._node.encode()) / 2**32
+        return [name for name, lost_at in self.lost.items() if now > lost_at + wait]
+
+    def _listed_as(self, version: Record) -> Record | None:
+        """Return the newest record of a version's artifact, if it is listed and has that version's games."""
+        newest = self._query.record(version.key)
+        # An extract has only the games that were deleted from a database, and is not delivered.
+        if newest is None or is_extract(newest.key) or not self._query.is_current_name(newest.key):
+            return None
+        # `since` is the sequence at which the name last ended.
+        return newest if newest.life.since < version.sequence and _has_games(newest, version) else None
 
     def _carried_by(self, version: Record) -> Record | None:
-        """Return the newest record of a version's artifact, if readers get that version's games from it."""
-        query, newest = self._query, self._query.record(version.key)
-        # An extract has only the games that were deleted from a database, and is not delivered.
-        if newest is None or is_extract(newest.key) or not query.is_current_name(newest.key):
-            return None
-        # `since` is the sequence at which the name last ended. `CONTINUES` means that no game was dropped.
-        is_same_history = newest.life.since < version.sequence <= newest.sequence
-        has_games = is_same_history and descent(version, newest) is Descent.CONTINUES
-        return newest if has_games and not query.is_lost(newest) else None
+        """Return the version from which readers get this one's games: the newest that survives."""
+        newest = self._listed_as(version)
+        if newest is None or self._query.in_bucket(newest):
+            return newest
+        surviving = self._query.counting_of([newest])
+        return surviving if surviving is not None and _has_games(surviving, version) else None
+
+
+def _has_games(later: Record, version: Record) -> bool:
+    return version.sequence <= later.sequence and descent(version, later) is Descent.CONTINUES

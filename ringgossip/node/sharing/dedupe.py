@@ -13,11 +13,11 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
-from ringgossip._base.passes import Survey
+from ringgossip._base.passes import Survey, rest_after
 from ringgossip._base.signature import FINE_TICK, Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.folders.mirror.save_report import publish_command
 from ringgossip.folders.sharing.copies import Copies, Copy
@@ -30,6 +30,9 @@ from ringgossip.storage.index.copy_rows import content_state
 from ringgossip.storage.published.prepared import Prepared
 
 _POLL: Final = 0.1
+_LOSS_POLL: Final = 2.0
+_PLEDGE_POLL: Final = 0.02
+_PLEDGED_AT_ONCE: Final = 2000  # More would delay the drain of the last games.
 _BATCH: Final = 256  # Yield to other tasks after this many files.
 
 
@@ -48,6 +51,8 @@ class SharedCopies:
         self._started_ns = int(wall_time() * 1e9)
         self._knows_catalog = False
         self._orphans: Survey[list[str]] = Survey()
+        self._unconfirmed: set[str] = set()  # A drain has these published, although they have an original.
+        self._is_loaded = trio.Event()
 
     def _path(self, name: str) -> str:
         return f"{self._folder}/{name}"
@@ -57,19 +62,26 @@ class SharedCopies:
         self._engine.pools.index.submit(write, lambda _: None, lambda _: None)
 
     def problems(self, settling: Settling) -> list[Problem]:
-        """Return a note on the copies that readers no longer get from any author."""
+        """Return the problems of the copies that readers no longer get from any author."""
         copies = self._copies
         orphans = self._orphans.get(
             lambda: [name for name in copies.remembered if name in settling.seen and copies.is_orphan(name)],
             count=len(copies.remembered),
             now=trio.current_time(),
         )
-        if not orphans:
-            return []
-        more = f" (and {len(orphans) - 1} more)" if len(orphans) > 1 else ""
-        text = f"{self._path(orphans[0])}{more} is not published: it is a copy of games that were withdrawn"
-        remedy = f"if others still need them, run `{publish_command(self._share, orphans[0])}`"
-        return [problem("original_withdrawn", text, remedy)]
+        found = []
+        if orphans:
+            text = f"{self._first_of(orphans)} is not published: it is a copy of games that were withdrawn"
+            remedy = f"if others still need them, run `{publish_command(self._share, orphans[0])}`"
+            found.append(problem("original_withdrawn", text, remedy))
+        if lost := [name for name in copies.lost if name in copies.remembered]:
+            text = f"{self._first_of(lost)} is not published: it is a copy of games that no living node holds"
+            remedy = f"wait for `repair_after_seconds`, or run `{publish_command(self._share, lost[0])}`"
+            found.append(problem("original_lost", text, remedy))
+        return found
+
+    def _first_of(self, names: list[str]) -> str:
+        return self._path(names[0]) + (f" (and {len(names) - 1} more)" if len(names) > 1 else "")
 
     # --- scans ------------------------------------------------------------------------------------
 
@@ -79,6 +91,7 @@ class SharedCopies:
         with suppress(StoreError):
             load = partial(self._rows.below, self._folder)
             self._copies.remembered = await self._engine.pools.index.call(load)
+        self._is_loaded.set()
         for number, (name, signature) in enumerate(found.items(), 1):
             if number % _BATCH == 0:
                 await trio.lowlevel.checkpoint()
@@ -132,7 +145,7 @@ class SharedCopies:
         name, copies = prepared.name, self._copies
         before, original = copies.known(name), copies.original_of(prepared.root)
         is_same_copy = before is not None and before.root == prepared.root
-        if copies.is_ours(name) or (original is None and not is_same_copy):
+        if copies.is_ours(name) or name in self._unconfirmed or (original is None and not is_same_copy):
             return False
         if original is not None and not copies.remembered:
             log.info(
@@ -150,8 +163,8 @@ class SharedCopies:
 
     def note_published(self, name: str, root: bytes) -> None:
         """Report the content of a published file, which is no copy any more."""
-        if self._copies.remembered.pop(name, None):
-            self._store(partial(self._rows.forget, self._path(name)))
+        self._forget_copy(name)
+        self._unconfirmed.discard(name)
         self._local.note_root(self._path(name), root)
         self._local.check_again(root)  # Other authors' lines may be the beginning of ours.
 
@@ -165,23 +178,93 @@ class SharedCopies:
         """Report that a file is gone, or is a delivery."""
         self._local.forget(self._path(name))
 
-    async def reopen_unsafe(self, settling: Settling) -> None:
-        """If this machine will not return, have the copies published whose games would go with it."""
-        if not self._query.is_drained():
-            return
-        for number, name in enumerate(list(self._copies.remembered), 1):
+    def _forget_copy(self, name: str) -> None:
+        if self._copies.remembered.pop(name, None):
+            self._store(partial(self._rows.forget, self._path(name)))
+
+    # --- copies that have to be published after all -------------------------------------------------
+
+    async def watch_losses(self, settling: Settling, scan: Callable[[], None]) -> None:
+        """Have the copies published whose versions stay lost, until cancelled."""
+        await self._is_loaded.wait()
+        fallbacks: Mapping[ArtifactKey, Record | None] = {}
+        suspects: dict[str, list[Record]] = {}  # the copies of those artifacts
+        while True:
+            await trio.sleep(_LOSS_POLL + rest_after(len(suspects)))
+            if fallbacks != self._query.fallbacks():
+                fallbacks = dict(self._query.fallbacks())
+                is_concerned = any(key.kind == self._share.kind for key in fallbacks)
+                equal = await self._equal_versions(self._copies.remembered if is_concerned else ())
+                suspects = {
+                    name: versions
+                    for name, versions in equal.items()
+                    if any(version.key in fallbacks for version in versions)
+                }
+            lost = (
+                name for name in suspects if name in settling.seen and self._is_lost(name, suspects[name])
+            )
+            for name in self._copies.poll_lost(lost, trio.current_time()):
+                self._judge_again(name, settling)
+                scan()
+
+    def _is_lost(self, name: str, versions: list[Record]) -> bool:
+        copy = self._copies.known(name)
+        if copy is None or copy.root != versions[0].root:
+            return False
+        return self._copies.is_lost([*versions, *self._query.with_root(self._share.kind, copy.root)])
+
+    async def confirm(self, settling: Settling, names: Iterable[str], scan: Callable[[], None]) -> list[str]:
+        """If this machine will not return, have the drain confirm the copies among these files.
+
+        Returns those whose games might go with the machine. They are published.
+        """
+        query, unconfirmed = self._query, []
+        if not (query.is_drained() and query.is_draining()):
+            return []
+
+        def publish(name: str) -> None:
+            unconfirmed.append(name)
+            self._unconfirmed.add(name)
+            self._judge_again(name, settling)
+            scan()
+
+        announced = []
+        for number, (name, versions) in enumerate((await self._equal_versions(names)).items(), 1):
             if number % _BATCH == 0:
                 await trio.lowlevel.checkpoint()
-            copy, seen = self._copies.known(name), settling.seen.get(name)
-            if copy is not None and seen is not None and not await self._is_safe(name, copy):
-                self._copies.remembered.pop(name, None)
-                seen.done_at = seen.tried_at = -math.inf
-                settling.try_again(name)
+            if (original := self._copies.to_rely_on(versions)) is None:
+                publish(name)
+            else:
+                announced.append((name, original))
+        for start in range(0, len(announced), _PLEDGED_AT_ONCE):
+            batch = dict(announced[start : start + _PLEDGED_AT_ONCE])
+            self._engine.perform(self._engine.core.drain_relies_on(batch.values(), trio.current_time()))
+            for name, original in batch.items():
+                # If the drain ends first, so does the flush that has called us.
+                while query.is_confirmed(original) is None:
+                    await trio.sleep(_PLEDGE_POLL)
+                if not query.is_confirmed(original):
+                    publish(name)
+        return unconfirmed
 
-    async def _is_safe(self, name: str, copy: Copy) -> bool:
-        if self._copies.original_of(copy.root) is not None:
-            return True
-        with suppress(StoreError):
-            original = await self._engine.pools.index.call(partial(self._rows.original, self._path(name)))
-            return original is not None and original.root == copy.root and self._copies.is_safe(original)
-        return False
+    async def _equal_versions(self, names: Iterable[str]) -> dict[str, list[Record]]:
+        """Return the copies among these files, each with the known versions that it equals."""
+        found = {}
+        for number, name in enumerate(list(names), 1):
+            if number % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+            if (copy := self._copies.known(name)) is None:
+                continue
+            versions = found[name] = self._query.with_root(self._share.kind, copy.root)
+            if all(self._query.is_unlisted(version.key) for version in versions):
+                with suppress(StoreError):  # The catalog forgets superseded versions, but the row has one.
+                    row = await self._engine.pools.index.call(partial(self._rows.original, self._path(name)))
+                    if row is not None and row.root == copy.root:
+                        versions.append(row)
+        return found
+
+    def _judge_again(self, name: str, settling: Settling) -> None:
+        self._forget_copy(name)
+        if (seen := settling.seen.get(name)) is not None:
+            seen.done_at = seen.tried_at = -math.inf
+            settling.try_again(name)

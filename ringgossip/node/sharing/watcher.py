@@ -146,6 +146,8 @@ class SharedFolder:
         with closing(self.departures):
             async with trio.open_nursery() as nursery:
                 self._scans.start(nursery)
+                if self._copies is not None:
+                    nursery.start_soon(self._copies.watch_losses, self.settling, self._scan_at_once)
                 await self._run(nursery)
 
     async def _run(self, nursery: trio.Nursery) -> None:
@@ -376,13 +378,15 @@ class SharedFolder:
             while self.settling.scanned_at < began or self._sweep < sweep:
                 await trio.sleep(_FLUSH_POLL)
             unreadable = await self._workers.call(partial(selected_among, self.share, self._unreadable))
-            if self._copies is not None:
-                await self._copies.reopen_unsafe(self.settling)
-                self._scan_at_once()
+            unjudged = self.settling.unpublished(self.settling.open_names(), began)
+            await self._confirm_copies(self.settling.seen)
             pending = self.settling.unpublished(self.settling.open_names(), began)
-            while self.settling.can_finish(pending, deadline):
-                await trio.sleep(_FLUSH_POLL)
-                pending = self.settling.unpublished(pending, began)
+            await self._await_published(pending, began, deadline)
+            # Some of those have turned out to be copies. Until they are confirmed, the check is unfinished.
+            judged, pending = [*unjudged, *pending], None
+            unconfirmed = await self._confirm_copies(judged)
+            pending = judged
+            await self._await_published(unconfirmed, began, deadline)
             if self._sidecars is not None:
                 await self._sidecars.flush()
             if self._names is not None:
@@ -398,6 +402,15 @@ class SharedFolder:
         if self._names is not None:
             names.update(self._names.records.unpublished_leftovers())
         return [*(self.share.folder / name for name in names), *self.departures.stranded()]
+
+    async def _confirm_copies(self, names: Iterable[str]) -> list[str]:
+        if self._copies is None:
+            return []
+        return await self._copies.confirm(self.settling, names, self._scan_at_once)
+
+    async def _await_published(self, names: list[str], since: float, deadline: float) -> None:
+        while self.settling.can_finish(names := self.settling.unpublished(names, since), deadline):
+            await trio.sleep(_FLUSH_POLL)
 
     def _is_of_another_kind(self, name: str) -> bool:
         """Return whether a file among games, such as an array, has another entry, whose flush covers it."""

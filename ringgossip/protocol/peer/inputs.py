@@ -332,6 +332,11 @@ class PeerCore:
         out += m.bucket.drain(now, is_brief)
         return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more, is_stop, is_brief), now)
 
+    def drain_relies_on(self, originals: Iterable[Record], now: float) -> list[Effect]:
+        """Have the running drain confirm these versions of other authors; see `query.is_confirmed`."""
+        self.machines.drain.rely_on(originals, now)
+        return finish(self.machines, [], now)
+
     def signal(self, event: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""
         m = self.machines

@@ -4,7 +4,7 @@ A query moves no deadline and causes no effect, and its caller must not modify t
 state machine's own method, which has the signature and the documentation; adding one takes one line.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.catalog import Unlisted
@@ -154,6 +154,7 @@ class Queries(MemberQueries):
         self.is_backup_copy = m.rules.is_backup_copy
         self.is_safe = m.placement.is_safe
         self.other_holders = m.guard.other_holders
+        self.is_confirmed = m.drain.is_confirmed
         self.lost = m.survivors.lost
         self.unsent = m.unsent_versions.artifacts
         self.has_receiver = m.unsent_versions.has_receiver
@@ -249,6 +250,14 @@ class Queries(MemberQueries):
     def is_drained(self) -> bool:
         """Return whether this node has announced that it will not return."""
         return self._m.rules.is_drained
+
+    def is_draining(self) -> bool:
+        """Return whether a drain is running, also that of a stop."""
+        return self._m.placement.draining
+
+    def fallbacks(self) -> Mapping[ArtifactKey, Record | None]:
+        """Return the artifacts whose newest version is lost, each with the version that survives, if any."""
+        return self._m.placement.fallbacks
 
     def rule_settings(self) -> RuleSettings:
         """Return the rules of node.yaml that are in effect."""

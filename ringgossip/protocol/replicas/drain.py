@@ -14,6 +14,9 @@ Its drain goes as follows:
    *window* of versions is on offer at a time, so that a slow uplink carries the most endangered data first.
 5. When nothing is left to wait for, or the time is up, it reports the versions that still lack copies.
 
+With `dedupe`, a shared file is unpublished because it equals another author's version, its *original*. The
+drain asks for pledges of that version as if it were ours (`rely_on`). With too few, the file is published.
+
 Every stop of the peer runs a drain too (`is_stop`), by default a *brief* one (`is_brief`): one copy is
 enough, and our own versions are sent first. A stop has only seconds, so it may check just a sample of very
 many versions (`_sample_for_stop`). It has no second try, so it also waits for a receiver that is expected to
@@ -85,6 +88,7 @@ class _Item:
     # Usually a holder's later version can *stand in* for ours. An *exact* item needs copies of this very one.
     is_exact: bool
     is_own: bool  # This node published it.
+    is_original: bool = False  # It stands for an unpublished file, and counts as our own. We cannot send it.
     copies: int = 0  # the number of failure domains that have confirmed it
     expected: int = 0  # the same, plus the holders that still have time to answer
     # The copies that existed before the drain made any; None until its holders are first asked.
@@ -122,6 +126,7 @@ class _Run:
     items: dict[bytes, list[_Item]] = field(default_factory=dict)  # by key hash
     recount: Deadlines = field(default_factory=Deadlines)  # ("", key hash) -> when to `_count` its items
     sampled: list[_Group] = field(default_factory=list)
+    originals: dict[Record, bool | None] = field(default_factory=dict)  # see `is_confirmed`
     # Each of these four is a subset of the one before, except that `_awaits_consumer` makes an item with
     # enough copies `pending`.
     short: dict[_Item, None] = field(default_factory=dict)  # They have too few confirmed copies.
@@ -196,6 +201,20 @@ class Drain:
             self._cover(self._run, key, now)
             if self._run.is_brief:  # It must not wait behind the copies that we hold for others.
                 self._run.window = {item: None for item in self._run.window if item.is_own}
+
+    def rely_on(self, originals: Iterable[Record], now: float) -> None:
+        """Request pledges for other authors' versions that equal unpublished files of ours."""
+        if (run := self._run) is None:
+            return
+        for record in filterfalse(run.originals.__contains__, originals):
+            item = _Item(record, now, self._placement.is_irreplaceable(record), is_own=True, is_original=True)
+            run.items.setdefault(record.key.hash, []).append(item)
+            run.originals[record] = run.pending[item] = None
+            self.changed(record.key.hash, now)
+
+    def is_confirmed(self, original: Record) -> bool | None:
+        """Return whether a version given to `rely_on` has enough copies; None until the drain knows."""
+        return None if self._run is None else self._run.originals.get(original)
 
     def changed(self, key_hash: bytes, now: float) -> None:
         """Count an artifact again, because a peer or the bucket has a new copy."""
@@ -299,7 +318,7 @@ class Drain:
         staying = self._placement.staying(filter(self._context.dialing.linked, holders))
         copies = [*self._placement.on_nodes(record, staying), Copy(BUCKET, self._in_bucket(record))]
         target = max(1, min(self._wanted(record), self._placement.max_copies(record.kind)))
-        return are_enough(self._purpose(run, record), copies, target=target)
+        return are_enough(_purpose(run, is_own=self._is_own(record)), copies, target=target)
 
     def _cover_unconfirmed(self, run: _Run, now: float) -> None:
         """Cover the rest of each group whose holders have failed to confirm its sample.
@@ -310,7 +329,9 @@ class Drain:
         has_time = now < min(run.deadlines.values())
         groups, run.sampled = run.sampled, []
         for group in groups:
-            items = [item for record in group.sample for item in run.items[record.key.hash]]
+            items = [
+                item for record in group.sample for item in run.items[record.key.hash] if not item.is_original
+            ]
             may_yet_confirm = has_time and any(item in run.pending and item.awaits_answer for item in items)
             confirming = (peer for peer in group.holders if _has_confirmed(peer, items))
             if may_yet_confirm or self._would_suffice(run, group.rest[0], confirming):
@@ -321,7 +342,8 @@ class Drain:
 
     def _cover(self, run: _Run, key: ArtifactKey, now: float) -> None:
         """Replace the items of an artifact by the versions that we hold now."""
-        before = {item.record: item for item in run.items.get(key.hash, ())}
+        known = run.items.get(key.hash, ())
+        before = {item.record: item for item in known if not item.is_original}
         items = run.items[key.hash] = []
         for record, claims in self._context.versions.claims(key).items():
             is_exact = self._is_kept_exactly(record, claims)
@@ -331,6 +353,7 @@ class Drain:
                 )
                 items.append(item)
                 run.short[item] = run.pending[item] = None
+        items += (item for item in known if item.is_original)
         for item in before.values():
             self._settle(run, item)
         self.changed(key.hash, now)
@@ -438,16 +461,11 @@ class Drain:
         is_kept = self._context.versions.is_predecessor(record)
         return max(1 if is_kept else 0, self._rules.settings.copies_of(record.kind), pushed)
 
-    def _purpose(self, run: _Run, record: Record) -> Purpose:
-        if run.is_brief:
-            return Purpose.STOP
-        return Purpose.DRAIN_OWN if self._is_own(record) else Purpose.DRAIN_HELD
-
     def _are_enough(self, run: _Run, item: _Item, copies: list[Copy]) -> bool:
         """Return whether these copies secure an item, by the row of `copies.NEEDS` for this kind of drain."""
         # The author of a superseded model has often replaced its file too, and cannot take it back.
-        target = 1 if self._is_superseded(item.record) else self._wanted(item.record)
-        return are_enough(self._purpose(run, item.record), copies, target=target)
+        target = 1 if not item.is_own and self._is_superseded(item.record) else self._wanted(item.record)
+        return are_enough(_purpose(run, is_own=item.is_own), copies, target=target)
 
     def _is_superseded(self, record: Record) -> bool:
         """Return whether we also hold another author's newer file of this name, which replaces this one.
@@ -463,7 +481,7 @@ class Drain:
         return latest is not None and context.inventory.holds(latest)
 
     def _domains(self, run: _Run, item: _Item, copies: list[Copy]) -> set[Hashable]:
-        return useful_domains(self._purpose(run, item.record), copies)
+        return useful_domains(_purpose(run, is_own=item.is_own), copies)
 
     def _count(self, run: _Run, item: _Item, now: float) -> None:
         """Count the copies of a version, and decide whether it needs questions or offers.
@@ -517,6 +535,40 @@ class Drain:
                 run.window[item] = None
         run.recount.set(("", item.record.key.hash), now + self._settings.drain_patience)
 
+    def _count_original(self, run: _Run, item: _Item, now: float) -> None:
+        """Count the copies of an original, and decide `is_confirmed` once no further answer is expected.
+
+        If a holder departs after that, it is too late to publish the file, so the drain reports the version.
+        """
+        record = item.record
+        if run.originals[record] is False:
+            return
+        run.short.pop(item, None)
+        run.pending.pop(item, None)
+        confirmed, stand_ins = self._recount_confirmed(run, item), self._stand_ins(item)
+        if self._are_enough(run, item, confirmed) or (
+            self._suffice_in_small_cluster(item, confirmed)
+            and item.copies >= len(self._possible(item, stand_ins))
+        ):
+            run.originals[record] = True
+            return
+
+        awaits_pledge = len(self._ask(run, item, stand_ins, confirmed, now)) > len(confirmed)
+        # Half of the time must remain for publishing the file, in case the bucket does not answer.
+        has_time = now < (item.since + max(run.deadlines.values())) / 2
+        awaits_audit = has_time and Copy(BUCKET, Holder.BUCKET_READABLE) in confirmed
+        if awaits_audit:
+            self._placement.unsecured.setdefault(record, item.is_exact)
+        if awaits_pledge or awaits_audit:
+            run.pending[item] = None
+        elif run.originals[record] is None:
+            run.originals[record] = False
+            item.answers.clear()
+            item.asked.clear()
+            return
+        run.short[item] = None
+        run.recount.set(("", record.key.hash), now + self._settings.drain_patience)
+
     def _suffice_in_small_cluster(self, item: _Item, confirmed: list[Copy]) -> bool:
         """Return whether these copies will do in a cluster that cannot hold more.
 
@@ -552,7 +604,7 @@ class Drain:
         record = item.record
         holders = self._placement.staying(peer for peer, is_granted in item.answers.items() if is_granted)
         run.relied_on |= {holder.peer: None for holder in holders}
-        copies = self._placement.on_nodes(record, holders)
+        copies = self._placement.on_nodes(record, holders, as_ours=item.is_original)
         copies.append(Copy(BUCKET, self._placement.bucket.evidence(record, is_exact=item.is_exact)))
         item.copies = len(self._domains(run, item, copies))
         if item.expected_at_first is not None and item.copies > item.expected_at_first:
@@ -733,7 +785,7 @@ class Drain:
             _, key_hash = due
             assert isinstance(key_hash, bytes)
             for item in run.items[key_hash]:
-                self._count(run, item, now)
+                (self._count_original if item.is_original else self._count)(run, item, now)
         out += self._send_questions(run)
         if now >= min(run.tick_at, *run.deadlines.values()) or not run.pending:
             self._cover_unconfirmed(run, now)
@@ -790,6 +842,12 @@ class Drain:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._stays_at if self._run is None else self._run.wake_at
+
+
+def _purpose(run: _Run, *, is_own: bool) -> Purpose:
+    if run.is_brief:
+        return Purpose.STOP
+    return Purpose.DRAIN_OWN if is_own else Purpose.DRAIN_HELD
 
 
 def _has_confirmed(peer: PeerId, items: Iterable[_Item]) -> bool:

@@ -296,9 +296,9 @@ class Placement:
 
     # --- counting copies --------------------------------------------------------------------------
 
-    def on_nodes(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
-        """Describe the copies that these members have of a version."""
-        origin = self._origin(record)
+    def on_nodes(self, record: Record, holders: Iterable[Candidate], *, as_ours: bool = False) -> list[Copy]:
+        """Describe the copies that these members have of a version; `as_ours`, as if we were its author."""
+        origin = self._rules.myself() if as_ours else self._origin(record)
         return [Copy(holder.place, _as_holder(holder, origin, record)) for holder in holders]
 
     def with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
