@@ -602,6 +602,13 @@ class WantChanged:
 
 
 @frozen
+class RankChanged:
+    """Other authors have outranked a listed artifact, or no longer do; see `policy/ranking.py`."""
+
+    record: Record
+
+
+@frozen
 class OlderVersionKnown:
     """The record of an older version that a living member holds was verified; see `replicas/history.py`."""
 
@@ -744,6 +751,7 @@ Notice = (
     | RouteWorked
     | MetadataChanged
     | WantChanged
+    | RankChanged
     | OlderVersionKnown
     | HeartbeatReceived
     | NeedCertificate

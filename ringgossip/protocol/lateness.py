@@ -17,7 +17,6 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.eligibility import No, may_receive
-from ringgossip.protocol.policy.wanting import selects
 
 _MAX_VERSIONS: Final = 64  # of a timeline; beyond that, neighbours are merged, which can only overstate a lag
 _MAX_ARREARS: Final = 1024
@@ -109,7 +108,8 @@ class Arrears:
         if living := list(self._wanters(record)):
             return living
         away = (self._rules.candidate(member.peer) for member in self._members() if not member.is_live)
-        consumers = (member for member in away if member and not member.ephemeral and selects(member, record))
+        lasting = (member for member in away if member and not member.ephemeral)
+        consumers = (member for member in lasting if self._rules.is_wanted_by(member.peer, record))
         return [member.peer for member in consumers if not self._catalog.retired(member.name)]
 
     def of(self, key: ArtifactKey, peer: PeerId) -> Arrear | None:
@@ -144,7 +144,7 @@ class Arrears:
         member = self._rules.candidate(peer)
         if member is None or not self._dialing.linked(peer):
             return None  # Only a link keeps us informed of its copies.
-        if not selects(member, record):
+        if not self._rules.is_wanted_by(peer, record):
             return None
         if held:
             return held

@@ -18,7 +18,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hi
 from ringgossip.config.bucket import Bucket
 from ringgossip.config.checks import did_you_mean, read_size, unquoted
 from ringgossip.config.model import Type, keys_of, section
-from ringgossip.config.settings import DEFAULT_COPIES, PeerConfig, Policy
+from ringgossip.config.settings import DEFAULT_COPIES, DeliverRule, PeerConfig, Policy
 from ringgossip.errors import UsageError
 from ringgossip.filters import Filter, globs_of
 from ringgossip.strategies import PLANS
@@ -301,6 +301,12 @@ class RuleSettings(Policy):
     collects: bool = False  # the local collector reads every database that arrives
     bucket: Bucket | None = None
     copies_given: bool = False  # The user has set `copies`, perhaps to its default.
+    deliver: tuple[DeliverRule, ...] = ()
+
+    def delivers_one_author(self, kind: str, name: str) -> bool:
+        """Return whether some rule delivers a name, and none does so by node."""
+        rules = [rule for rule in self.deliver if rule.matches(kind, name)]
+        return bool(rules) and not any(rule.is_by_node for rule in rules)
 
     def has_default_copies(self, kind: str) -> bool:
         """Return whether the target number of copies of a kind is ours, and no demand of the user."""
@@ -357,6 +363,7 @@ def rules_of(config: PeerConfig) -> RuleSettings:
         ephemeral_interval=_changed(config.ephemeral_interval_seconds, PLANS["ephemeral"].interval),
         collects=config.collect.enabled,
         bucket=config.bucket,
+        deliver=config.deliver,
         copies_given=config.origins.get("copies", "default") != "default",
     )
 

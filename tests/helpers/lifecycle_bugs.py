@@ -4,6 +4,7 @@ Loosen a check only while all of them are still caught.
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import pytest
@@ -17,9 +18,12 @@ from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
+from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.queries import Queries
+from ringgossip.protocol.policy.members import Members
 from ringgossip.protocol.replicas.awaiting import Awaiting
+from ringgossip.protocol.replicas.backups import Backups
 from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.guard import Guard, Obstacle, Unmet
@@ -63,7 +67,24 @@ def ignores_extended_messages(read: Any) -> Any:
     return strictly
 
 
+def removes_outranked_at_once(check: Any) -> Any:
+    def hastily(backups: Any, key: Any, now: float) -> Any:
+        backups._guard._missing_for_outranked = lambda removal: None
+        return [RemoveCopy(held, Cause.SURPLUS, "it is outranked") for held in backups._versions.held(key)]
+
+    return hastily
+
+
 BUGS = {
+    "outranked_version_needs_no_keeper": Bug(
+        "nothing_lost: the last copy was removed", Backups, "_check", removes_outranked_at_once
+    ),
+    "token_nodes_may_be_the_only_keepers": Bug(
+        "nothing_lost: an enrolled node relied on token nodes alone",
+        Members,
+        "_read_meta",
+        lambda original: lambda *arguments: replace(original(*arguments), enrolled=True),
+    ),
     "ephemeral_pledges_suffice": Bug(
         "nothing_lost: a lasting node relied on ephemeral nodes alone",
         Guard,

@@ -133,6 +133,7 @@ _NOTICES: dict[type, _Row] = {
     **_notice(core.CertificateReceived, lambda m, x, now: on_certificates.arrived(m, x.certificate, now)),
     **_notice(core.HeartbeatReceived, on_records.heartbeat, MEMBERSHIP),
     **_notice(core.WantChanged, on_records.want_changed),
+    **_notice(core.RankChanged, on_records.rank_changed),
     **_notice(core.Expired, on_records.expired),
     **_notice(core.OlderVersionKnown, lambda m, x, now: m.survivors.older_version_known(x.record.key, now)),
     **_notice(core.RemoveCopy, on_copies.remove),

@@ -152,6 +152,7 @@ class Machines:
             now=now,
             disk=disk_at_start(restored),
             visible=lambda key: self.versions.visible(key),
+            current=lambda newest: self.placement.current(newest),
             is_downloading=lambda key: self.transfer.wanted(key) is not None,
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
             would_evict=lambda record: self.keep.skip_if_evictable(record),
@@ -162,6 +163,7 @@ class Machines:
             has_room=lambda record: self.backups.ask_for_room(record),
             choose=choose,
         )
+        self.ranking = rules.ranking
         self.membership = membership = Membership(
             cluster=cluster,
             signer=signer,
@@ -341,6 +343,7 @@ class Machines:
             is_set_aside=lambda key: self.undo.is_set_aside(key),
             is_undelivered=lambda record: self.needs.is_needed(record),
             is_being_signed=lambda record: self.authorship.is_signing_content_of(record),
+            is_readable=lambda record: self.choice.readable(record) == record,
         )
         self.undo: Undo = Undo(context, guard=self.guard, keep=self.keep)
         self.trash: Trash = Trash(context, restored.disk)
@@ -489,7 +492,7 @@ class Machines:
             self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
-            self.announcing, self.batches, self.backups, self.awaiting, self.trash,
+            self.announcing, self.batches, self.backups, self.awaiting, self.trash, self.ranking,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(
@@ -522,6 +525,7 @@ class Machines:
         for record in self.catalog.records():
             self.authorship.note_going_back(record)
             self.outline.update(record)
+            self.ranking.restore(record, self.started_at)
         self.keep.restore(restored.flags, holdings)
         self.membership.catalog_changed()
         for key, sequence, priority in self.flags.asked():

@@ -170,8 +170,12 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     record = leaving.record
     names = tuple(sorted(map(m.membership.name_of, leaving.holders)))
     newest = m.versions.visible(record.key) == record
-    goes_into_trash = leaving.cause in (Cause.EXPIRED, Cause.UNDO_OVER) and m.trash.takes(record)
-    was_delivered = newest and not m.undo.is_set_aside(record.key)
+    # The keepers of an outranked artifact may have only a later version than ours.
+    is_outranked = leaving.cause is Cause.SURPLUS and m.rules.is_outranked_for(m.me, record)
+    goes_into_trash = (is_outranked or leaving.cause in (Cause.EXPIRED, Cause.UNDO_OVER)) and m.trash.takes(
+        record
+    )
+    was_delivered = newest and not is_outranked and not m.undo.is_set_aside(record.key)
     m.versions.lost(record, let_go=True)
     out: Out = []
     if newest:

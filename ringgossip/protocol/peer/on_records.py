@@ -30,6 +30,7 @@ from ringgossip.protocol.core import (
     Persist,
     Published,
     PublishRefused,
+    RankChanged,
     Send,
     Source,
     Tell,
@@ -38,6 +39,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.peer import on_copies, on_members
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
+from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.wire.messages import Batch, Holding, Message, News, Records
 
@@ -210,6 +212,7 @@ def _listed(m: Machines, record: Record, before: Record | None, sender: PeerId |
         gone = b"" if before is None or m.dialing.linked(sender) else entry_of(before)
         m.replica_map.note(Holding(entry_of(record), gone), sender)
     m.survivors.admitted(record, now)
+    out += m.ranking.changed(record, now)
     conflict = m.catalog.conflict(record.kind, record.name)
     if conflict is not None and record in conflict:
         winner, loser = conflict
@@ -258,6 +261,25 @@ def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
     return m.transfer.unwant(record.key, now, running=change.code != "disk")
 
 
+def rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
+    """Fetch a version that is no longer outranked, or treat one that now is as a backup copy."""
+    record, out = change.record, Out()
+    if m.rules.is_outranked_for(m.me, record):
+        # A program that calls `wait` after every save has requested each trainer's version in its turn.
+        out += m.flags.forget_request(record.key)
+        m.backups.holders_changed(record, now)
+        m.undo.changed(now)
+    if not m.ranking.is_outranked(record):
+        m.backups.end_cooldown(record.key)
+    elif m.rules.census_of(record).releasing:
+        m.pushes.cancel(record)  # Its targets may never fetch it now.
+    if m.rules.wants_now(record, now):
+        out.append(WantChanged(record, wanted=True))
+    elif isinstance(verdict := m.rules.wanting(record), No):
+        out.append(WantChanged(record, wanted=False, code=verdict.code))
+    return out
+
+
 def ended(m: Machines, record: Record, now: float) -> Out:
     """Handle an artifact that is no longer listed: cancel its requests, repairs and downloads.
 
@@ -273,7 +295,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     m.repair.gone(key)
     m.survivors.ended(key)
     out = m.flags.forget(key) + m.trash.superseded(m.catalog.in_memory(key.hash) or record, None)
-    out += m.stragglers.ended(key, now) + m.earlier.ended(key)
+    out += m.stragglers.ended(key, now) + m.earlier.ended(key) + m.ranking.changed(record, now)
     return out + m.requests.ended(key.hash, m.catalog.unlisted(record).value, now)
 
 

@@ -49,6 +49,8 @@ class Candidate:
     refuses: Mapping[str, str] | None = field(default=None, hash=False)
     zone: str = ""
     leaving: bool = False  # It has begun a drain, and its machine may be destroyed at any time.
+    enrolled: bool = True  # It is no token node.
+    ranks: tuple[str, ...] = ()  # the kinds whose outranked versions it may not want: see `ranking.py`
 
     def is_outside(self, zone: str) -> bool:
         """Return whether it is in another zone. A node without a zone is neither inside nor outside."""

@@ -12,17 +12,17 @@ from ringgossip.identity.member import Member
 from ringgossip.identity.readers import Reader
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
+    JOINED,
     LEAVING,
     PLANES,
+    RANKS,
     MemberFacts,
     unknown_kinds,
 )
 from ringgossip.protocol.policy.eligibility import (
     Candidate,
 )
-from ringgossip.protocol.policy.wanting import (
-    selects,
-)
+from ringgossip.protocol.policy.ranking import RANKED_KINDS
 from ringgossip.protocol.settings import RuleSettings
 
 _MAX_CANDIDATES = 64
@@ -84,6 +84,8 @@ class Members:
             refuses=dict(facts.refuses) | unknown_kinds(facts.abilities),
             zone=facts.zone,
             leaving=LEAVING in facts.abilities,
+            enrolled=JOINED not in facts.abilities,
+            ranks=tuple(kind for kind in RANKED_KINDS if RANKS + kind in facts.abilities),
         )
 
     def is_inside(self, peer: PeerId) -> bool:
@@ -137,11 +139,6 @@ class Members:
         """Return whether this member decodes chunks that are sent as byte planes."""
         member = self._member(peer)
         return member is not None and PLANES in member.facts.abilities
-
-    def is_wanted_by(self, peer: PeerId, record: Record) -> bool:
-        """Return whether a member's role, `want:` or filters select a version."""
-        candidate = self.candidate(peer)
-        return candidate is not None and selects(candidate, record)
 
     def is_lasting(self, peer: PeerId) -> bool:
         """Return whether a member is expected to stay."""

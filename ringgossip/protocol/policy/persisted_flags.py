@@ -138,7 +138,7 @@ class PersistedFlags:
 
     def evict(self, record: Record) -> list[Effect | Notice]:
         """Record an eviction, and clear any earlier request for the artifact."""
-        return [*self._put(EVICTED, record.key, record.sequence), *self._forget_asked(record.key)]
+        return [*self._put(EVICTED, record.key, record.sequence), *self.forget_request(record.key)]
 
     def forget_eviction(self, key: ArtifactKey) -> list[Effect | Notice]:
         """Clear an eviction, so that an under-replicated artifact can be pulled again."""
@@ -146,9 +146,10 @@ class PersistedFlags:
 
     def forget(self, key: ArtifactKey) -> list[Effect | Notice]:
         """Clear an artifact's request and eviction flags."""
-        return [*self._forget_asked(key), *self._forget(EVICTED, key)]
+        return [*self.forget_request(key), *self._forget(EVICTED, key)]
 
-    def _forget_asked(self, key: ArtifactKey) -> list[Effect | Notice]:
+    def forget_request(self, key: ArtifactKey) -> list[Effect | Notice]:
+        """Clear an artifact's request."""
         return [*self._forget(ASKED, key), *self._forget(URGENCY, key)]
 
     def _put(self, flag: str, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:

@@ -3,7 +3,8 @@
 The decisions are made by `eligibility`, `wanting` and `weights`. This state machine keeps their inputs:
 candidates built from node metadata, one `Census` per kind (cached until any metadata changes), the
 requested artifacts, and whether our disk is too full. Its parts describe other members (`members.py`),
-choose push targets (`spreading.py`), and rescan the catalog after a change (`rescans.py`).
+choose push targets (`spreading.py`), rank the authors of a name (`ranking.py`), and rescan the catalog after
+a change (`rescans.py`).
 
 - This node evaluates its own settings and disk, and advertises the outcome in its metadata. The census reads
   that metadata like any other member's, so all peers reach the same answer.
@@ -21,6 +22,7 @@ from ringgossip.config.settings import PRIORITIES, provider_of
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import subject_of
 from ringgossip.events import ReceivingChanged
 from ringgossip.filters import with_filters
 from ringgossip.identity import PeerId
@@ -29,7 +31,9 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
     DRAINED,
+    JOINED,
     LEAVING,
+    RANKS,
     MemberFacts,
     kinds_of,
 )
@@ -47,6 +51,7 @@ from ringgossip.protocol.policy.eligibility import (
 )
 from ringgossip.protocol.policy.members import Members
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.ranking import RANKED_KINDS, Ranking
 from ringgossip.protocol.policy.rescans import Rescans
 from ringgossip.protocol.policy.spreading import Spreading
 from ringgossip.protocol.policy.wanting import (
@@ -96,6 +101,7 @@ class Rules:
         now: float,
         disk: DiskUse | None = None,
         visible: Callable[[ArtifactKey], Record | None] = lambda key: None,
+        current: Callable[[Record], Record | None] = lambda newest: newest,
         is_downloading: Callable[[ArtifactKey], bool] = lambda key: True,
         is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False,
         would_evict: Callable[[Record], bool] = lambda record: False,
@@ -156,6 +162,7 @@ class Rules:
         self.is_leaving = False  # during a drain, and for a while after it
         self.is_drained = False  # the same, unless that drain is only a stop
         self.overdue_until = 0.0  # Unix seconds by our unconfirmed clock, or 0; see `replicas/expiry.py`
+        self.ranking = Ranking(catalog, current)
         self._rescans = Rescans(catalog, timing, now)
         spreading = Spreading(self, members=members, member=member, alive=alive, rng=rng, choose=choose)
 
@@ -170,7 +177,6 @@ class Rules:
         self.limit_of = members.limit_of
         self.compresses = members.compresses
         self.accepts_planes = members.accepts_planes
-        self.is_wanted_by = members.is_wanted_by
         self.is_lasting = members.is_lasting
         self.push_targets = spreading.push_targets
         self.refusal_heard = spreading.refusal_heard
@@ -189,6 +195,7 @@ class Rules:
 
     def _describe_myself(self) -> Candidate:
         facts, settings = self._facts, self.settings
+        delivered = {rule.kind for rule in settings.deliver if not rule.is_by_node}
         return Candidate(
             self._name,
             self.me,
@@ -206,6 +213,8 @@ class Rules:
             filters=settings.want_filters,
             excluded=settings.excluded(self._name),
             zone=facts.zone,
+            enrolled=JOINED not in facts.abilities,
+            ranks=tuple(kind for kind in RANKED_KINDS if kind in delivered),
         )
 
     @property
@@ -224,6 +233,7 @@ class Rules:
         kinds = kinds_of(self._facts.abilities)
         refuses = refusals(me, kinds, self.settings.disk)
         words = {*self.bucket_ability.split(), LEAVING * self.is_leaving, DRAINED * self.is_drained} - {""}
+        words |= {RANKS + kind for kind in me.ranks}
         return replace(
             self._facts,
             state=self.settings.state,
@@ -324,8 +334,36 @@ class Rules:
         return census
 
     def census_of(self, record: Record) -> Census:
-        """Return the census for one version, which takes filters and read rights into account."""
-        return self.census(record.kind).narrowed(record)
+        """Return the census for one version, which takes filters, read rights and its rank into account."""
+        return self._for_version(self.census(record.kind), record)
+
+    def _for_version(self, census: Census, record: Record, peer: PeerId | None = None) -> Census:
+        """Narrow a kind's census to one version; with `peer`, in order to judge that member.
+
+        Metadata says only for which kinds a member ranks. If it wants an outranked version all the same, as
+        its author or by another rule, the others do not count on that copy.
+        """
+        census = census.narrowed(record)
+        if not self.ranking.is_outranked(record):
+            return census
+        if peer is not None and peer in census.rankers and not self.is_outranked_for(peer, record):
+            return census
+        return census.of_keepers(census.rankers)
+
+    def is_outranked_for(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a member delivers other authors' versions of this name instead of this one."""
+        if not self.ranking.is_outranked(record):
+            return False
+        if peer == self.me:
+            name = subject_of(record.name)
+            return record.origin != self._name and self.settings.delivers_one_author(record.kind, name)
+        member = self.candidate(peer)
+        return member is not None and record.origin != member.name and record.kind in member.ranks
+
+    def is_wanted_by(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a member's role, `want:` or filters select a version that is not outranked there."""
+        member = self.candidate(peer)
+        return member is not None and selects(member, record) and not self.is_outranked_for(peer, record)
 
     def _census_alone(self, kind: str) -> Census:
         """Return the census as it would be if this node had no storage group."""
@@ -408,13 +446,17 @@ class Rules:
         if isinstance(verdict, No) and verdict.code == "storage_group" and self._is_unreadable(record, asked):
             if asked:
                 return Wanted("asked", f"{self._name} asked for it, and cannot read it on its shared disk")
-            census = self._census_alone(record.kind).narrowed(record)
+            census = self._for_version(self._census_alone(record.kind), record, self.me)
             verdict = census.wanting(self.me, record.key.hash, record.origin)
             if isinstance(verdict, Wanted):
                 return replace(verdict, sentence=f"{verdict.sentence}, and cannot read it on its shared disk")
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self.is_backup_copy(record):
             return self._may_volunteer(record) and verdict
-        if not isinstance(verdict, No) or verdict.code != "not_wanted":
+        if (
+            not isinstance(verdict, No)
+            or verdict.code != "not_wanted"
+            or self.is_outranked_for(self.me, record)
+        ):
             return verdict
         # The census knows only the filters that fit in our metadata.
         matched = first_match(self.settings.want_filters, record)
@@ -430,13 +472,15 @@ class Rules:
         return self.takes(record) if is_postponed else bool(verdict)
 
     def takes(self, record: Record) -> bool:
-        """Return whether our role, `want:` or filters select a version, regardless of all other rules."""
-        return selects(self.myself(), record)
+        """Return whether our role, `want:` or filters select a version that is not outranked here."""
+        return selects(self.myself(), record) and not self.is_outranked_for(self.me, record)
 
     def is_backup_copy(self, record: Record) -> bool:
         """Return whether we would hold a version only for others: no user or rule here wants it."""
         if record.origin == self._name:
             is_wanted = not self.has_offloaded(record)
+        elif self.is_outranked_for(self.me, record):
+            is_wanted = False  # A folder that needs equal content gets it from the winner.
         else:
             is_wanted = self.takes(record) or self._is_needed(record)
         if is_wanted:
@@ -457,12 +501,15 @@ class Rules:
         if member.state is MemberState.LEFT or (peer not in self._gone and not member.is_live):
             what = "has left" if member.state is MemberState.LEFT else "is lost"
             return No("status", f"{member.name} {what}")
-        census = self.census_of(record)
+        census = self._for_version(self.census(record.kind), record, peer)
         verdict = census.wanting(
             peer, record.key.hash, record.origin, asked, self._incumbents(record), self.awaited(record)
         )
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self._is_spared(peer, record):
             return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
+        if isinstance(verdict, No) and verdict.code == "not_wanted" and self.is_outranked_for(peer, record):
+            winner = self.ranking.leading(record)[0]
+            return No("not_wanted", f"the version of {winner.origin} outranks it, so {verdict.sentence}")
         return verdict
 
     def may_receive(self, record: Record) -> Verdict:

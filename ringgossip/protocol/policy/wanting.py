@@ -11,6 +11,9 @@ Copies are counted per failure domain. A storage group is one domain, and the or
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
 If no holder would be outside the origin's zone, one lasting node outside it is chosen in addition.
 
+Members may *release* a version that they would otherwise want, as when it is outranked (`ranking.py`). The
+same ranking then says which of them stay its *keepers*: see `Census.of_keepers`.
+
 Source: Schindelhauer and Schomaker 2005, "Weighted distributed hash tables" (the logarithmic method).
 """
 
@@ -136,7 +139,7 @@ class Census:
 
     `members` are those whose copies count: reachable, or lost too recently to justify moving data.
     `matched` has the members that want the artifacts in question because of a filter, and `barred`
-    those that may not read them, with the reason code: see `narrowed`.
+    those that may not read them, with the reason code: see `narrowed`. For `releasing`, see `of_keepers`.
     """
 
     def __init__(
@@ -146,7 +149,9 @@ class Census:
         copies: int,
         matched: Iterable[tuple[PeerId, Filter]] = (),
         barred: Iterable[tuple[PeerId, str]] = (),
+        releasing: frozenset[PeerId] = frozenset(),
     ) -> None:
+        self.releasing = releasing
         self._matched = dict(matched)
         self._barred = dict(barred)
         self.kind = kind
@@ -159,6 +164,10 @@ class Census:
             member for member in order if may_receive(member, kind) and member.peer not in self._barred
         ]
         self._takers = [member for member in eligible if self._takes(member)]
+        # The members that would release an outranked version, also if their disks accept nothing just now.
+        self.rankers = frozenset(
+            member.peer for member in order if kind in member.ranks and self._takes(member)
+        )
         # The members that want only a part of the kind, by their filters; many have the same.
         self._selective: dict[tuple[Filter, ...], list[PeerId]] = {}
         for member in eligible:
@@ -178,6 +187,9 @@ class Census:
             (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
         ]
         self._spots = {member.peer for member in eligible if is_spot(member, kind)}
+        if releasing:  # No holder may remove its copy because of those on ephemeral nodes.
+            self._taken = {member.place for member in self._takers if not member.ephemeral}
+            self._spots = {member.peer for member in eligible if member.ephemeral}
         steady = [member for member in eligible if member.peer not in self._spots]
         # The zones with no taker outside them, and those among them with no lasting node outside either.
         zones = {member.zone for member in order}
@@ -188,7 +200,8 @@ class Census:
         self._steady = {member.place for member in steady} if len(steady) < len(eligible) else None
 
     def _takes(self, member: Candidate) -> bool:
-        return member.peer in self._matched or self.kind in wanted_kinds(member)
+        is_selected = member.peer in self._matched or self.kind in wanted_kinds(member)
+        return is_selected and member.peer not in self.releasing
 
     def narrowed(self, record: Record) -> "Census":
         """Return the census for one version, given the members' filters and read rights."""
@@ -210,6 +223,22 @@ class Census:
             put_newest(self._narrowed, (matched, codes), census, _MAX_NARROWED)
         return self._narrowed[matched, codes]
 
+    def of_keepers(self, releasing: frozenset[PeerId]) -> "Census":
+        """Return this census for a version that the members in `releasing` would rather not hold.
+
+        Its `holders` keep the version, so that all others can remove theirs at once. Lasting members that
+        want it anyway count first. The rest of `copies`, which is at least 1 here, are chosen like any backup
+        holders, so those that have the version come first. One keeper is an enrolled node if an enrolled node
+        releases the version: token nodes are trusted less, and must not be left with all copies.
+        """
+        if not releasing:
+            return self
+        if releasing not in self._narrowed:
+            matched, barred = self._matched.items(), self._barred.items()
+            census = Census(self.kind, self.members(), max(1, self.copies), matched, barred, releasing)
+            put_newest(self._narrowed, releasing, census, _MAX_NARROWED)
+        return self._narrowed[releasing]
+
     def members(self) -> Iterable[Candidate]:
         """Return the members whose copies count."""
         return self._members.values()
@@ -229,7 +258,7 @@ class Census:
 
     def may_need_backups(self) -> bool:
         """Return whether holders might be chosen, even if an author and one more taker did not count."""
-        return len(self._taken) < self.copies + 2 or bool(self._exposed)
+        return len(self._taken) < self.copies + 2 or bool(self._exposed or self.releasing)
 
     def chosen(
         self, key: bytes, origin: str, incumbents: Incumbents = (), awaited: Sequence[PeerId] = ()
@@ -246,17 +275,28 @@ class Census:
         missing = self.missing(origin)
         home = self._by_name.get(origin)
         exposed_zone = home.zone if home is not None and home.zone in self._exposed else ""
-        if not missing and not exposed_zone:
+        if not (missing or exposed_zone or self.releasing):
             return ()
         held = dict(incumbents)
-        # Lasting nodes first, among them the holders of the latest versions, and then by hash.
+        # Lasting nodes first, among them the holders of the latest versions, then those that have a use for
+        # the name, and then by hash.
         ranked = sorted(
-            self._by_hash(key), key=lambda member: (member.peer in self._spots, -held.get(member.peer, 0))
+            self._by_hash(key),
+            key=lambda member: (
+                member.peer in self._spots,
+                -held.get(member.peer, 0),
+                member.peer not in self.releasing,
+            ),
         )
         used = set() if home is None else {home.place}
         found: list[Candidate] = []
+        if self.releasing and not any(taker.enrolled and taker.place not in used for taker in self._takers):
+            enrolled = (member for member in ranked if member.enrolled and member.peer in self.releasing)
+            found += islice((member for member in enrolled if member.place not in used), 1)
+            used.update(member.place for member in found)
+            missing += sum(member.ephemeral for member in found)
         for member in ranked:
-            if len(found) == missing:
+            if len(found) >= missing:
                 break
             if member.place not in used:
                 used.add(member.place)
@@ -334,7 +374,9 @@ class Census:
         holders = self.holders(key, origin, incumbents, awaited)
         sharing = next((member for member in holders if member.place == own.place), None)
         if sharing is own:
-            if own in self.chosen(key, origin, incumbents, awaited)[self.missing(origin) :]:
+            if self.releasing:
+                which = "a backup copy"
+            elif own in self.chosen(key, origin, incumbents, awaited)[self.missing(origin) :]:
                 which = f"a copy outside the zone of {origin}"
             elif self.copies == 1:
                 which = "the copy that is wanted"
@@ -347,6 +389,8 @@ class Census:
         others = "no copies are wanted" if not self.copies else "no node may hold the copies that are wanted"
         if names:
             others = f"was not chosen to hold a copy: {names} {'gets' if len(holders) == 1 else 'get'} it"
+        if own.peer in self.releasing:
+            return No("not_wanted", f"{own.name} needs no copy, and {others}")
         parts = " and ".join(str(each) for each in own.filters if each.kind == self.kind)
         pulls = f"pulls only {parts}" if parts else f"does not pull {self.kind}"
         return No("not_wanted", f"{own.name} {pulls} automatically, and {others}")

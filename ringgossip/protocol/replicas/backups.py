@@ -2,7 +2,8 @@
 
 Say that `copies` is 2, but only the trainer wants a database. A second node then holds it, although nothing
 there reads it. That is a *backup copy*. A node takes one if the placement rules have *chosen* it as a holder
-(`Rules.pullers`), or if another node offers it the copy.
+(`Rules.pullers`), or if another node offers it the copy. A version that other authors have outranked
+(`policy/ranking.py`) becomes a backup copy too.
 
 The machine's own work comes first:
 
@@ -40,7 +41,8 @@ _SETTLE: Final = 10.0  # seconds from a change of the holders until we check for
 _BATCH: Final = 200  # removals proposed at once
 _MAX_RELEASED: Final = 10_000
 # If we remove a surplus copy and then receive it again, its author may have a higher `copies` than we do. To
-# avoid a loop, we do not remove it as a surplus again for this many seconds.
+# avoid a loop, we do not remove it as a surplus again for this many seconds. That covers the later versions
+# of a growing file, but not the next save of a model.
 _COOLDOWN: Final = 86400.0
 
 
@@ -60,7 +62,9 @@ class Backups:
         self._refused: dict[str, int] = {}  # kind -> the fewest bytes for which we had no room
         self._to_check: dict[ArtifactKey, None] = {}  # artifacts whose holders have changed
         self._check_at = NEVER
-        self._released: dict[ArtifactKey, float] = {}  # when each was removed as a surplus
+        self._released: dict[
+            ArtifactKey, tuple[int, float]
+        ] = {}  # the sequence of each surplus, and when it went
         self._stuck: list[Record] = []  # The disk needs their room, but they have too few other holders.
 
     # --- taking a copy ----------------------------------------------------------------------------
@@ -69,13 +73,13 @@ class Backups:
         """Decide whether to download, without an offer, a backup copy for which we are chosen.
 
         Just after our start we may be chosen only because some holders have yet to report. So until they
-        have, we begin no copy of an artifact that has a holder besides its author. Otherwise `ask_for_room`
-        decides.
+        have, we begin no copy of an artifact that has a holder besides its author, or is outranked.
+        Otherwise `ask_for_room` decides.
         """
         is_learning = self._learn_at != NEVER
         if is_learning and self._versions.visible(record.key) is None:
             holders = self._context.replica_map.latest_held(record.key.hash)
-            if any(peer != record.signer for peer in holders):
+            if any(peer != record.signer for peer in holders) or self._rules.census_of(record).releasing:
                 return No("not_wanted", f"{self._context.name} is still learning which copies exist")
         return self.ask_for_room(record)
 
@@ -156,7 +160,11 @@ class Backups:
     def removed(self, removal: RemoveCopy, now: float) -> None:
         """Handle the removal of a visible version: if it was a surplus, start its `_COOLDOWN`."""
         if removal.cause is Cause.SURPLUS:
-            put_newest(self._released, removal.record.key, now, _MAX_RELEASED)
+            put_newest(self._released, removal.record.key, (removal.record.sequence, now), _MAX_RELEASED)
+
+    def end_cooldown(self, key: ArtifactKey) -> None:
+        """Note that an artifact is no longer outranked, so that its return is no sign of a loop."""
+        self._released.pop(key, None)
 
     def disk_measured(self, now: float) -> Out:
         """Give up copies if the disk is short of space, and reconsider refused ones if it has room."""
@@ -233,9 +241,10 @@ class Backups:
             is_voluntary = self._context.transfer.wanted(key) is not None and not self._rules.is_asked(newest)
             should_cancel = is_voluntary and self.is_needless(newest)
             return [WantChanged(newest, wanted=False, code="not_wanted")] if should_cancel else []
-        if not self._rules.settings.copies_of(key.kind):
+        if not self._rules.census_of(newest).copies:
             return []  # Under `copies: 0` no node is ever chosen, so we hold this copy for another reason.
-        if now < self._released.get(key, -NEVER) + _COOLDOWN:
+        sequence, released_at = self._released.get(key, (0, -NEVER))
+        if now < released_at + _COOLDOWN and (KINDS[key.kind].live or held[0].sequence == sequence):
             return []
         out: Out = []
         for record in filter(self._is_removable_alone, held):

@@ -66,6 +66,7 @@ class Purpose(Enum):
     EVICTION = auto()  # A copy is removed, because it exceeds the `keep:` limits of node.yaml.
     SURPLUS = auto()  # A backup copy is removed, because other nodes are chosen to hold it.
     NO_ROOM = auto()  # A backup copy is removed, because its machine needs the space.
+    TRUST = auto()  # An enrolled node removes an outranked version. The caller lists only enrolled holders.
     # `gc` removes a version that is no longer listed, or an author its snapshot of a deleted log or database.
     RELEASE = auto()
     DELETED_FILE = auto()  # An author removes its copy of a finished file that the user deleted or renamed.
@@ -107,6 +108,7 @@ NEEDS: Final = {
     Purpose.SURPLUS: Need(TARGET, LASTING_REPLICA),
     # Other backup holders may be as short of space, or rented as briefly, as we are.
     Purpose.NO_ROOM: Need(TARGET, REPLICA, enough_alone=Holder.CONSUMER, keeps_durable=True),
+    Purpose.TRUST: Need(1, REPLICA | Holder.BUCKET_TRUSTED),
     Purpose.RELEASE: Need(1, ANY_NODE, keeps_durable=True),
     # The user expects the space back. One copy is needed to fetch the file again after a mistaken deletion.
     Purpose.DELETED_FILE: Need(1, ANY_NODE | READABLE_BUCKET),

@@ -33,7 +33,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.claims import NEEDS_OWN_FILE, Claim, blocking, claims_text
-from ringgossip.protocol.replicas.copies import READABLE_BUCKET, Purpose, Shortfall, shortfall
+from ringgossip.protocol.replicas.copies import READABLE_BUCKET, Purpose, Shortfall, are_enough, shortfall
 from ringgossip.protocol.replicas.endings import SUPERSEDED
 from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -53,12 +53,20 @@ class Unmet(Enum):
     TOO_FEW = "too few other nodes hold it"
     ONLY_EPHEMERAL = "all its other holders are ephemeral"
     LAST_OUTSIDE = "no other lasting node outside its author's zone holds it"
+    ONLY_TOKEN_NODES = "all its other replicas are on token nodes"
+    WINNER_MISSING = "the version that outranks it is not here yet"
 
 
 # Why a copy stays: the claims that a cause may not override or, if there are none, why the cause is not true.
 Obstacle = Claim | Unmet
 
-LACKS_HOLDERS: Final = (Unmet.NO_HOLDER, Unmet.TOO_FEW, Unmet.ONLY_EPHEMERAL, Unmet.LAST_OUTSIDE)
+LACKS_HOLDERS: Final = (
+    Unmet.NO_HOLDER,
+    Unmet.TOO_FEW,
+    Unmet.ONLY_EPHEMERAL,
+    Unmet.LAST_OUTSIDE,
+    Unmet.ONLY_TOKEN_NODES,
+)
 
 
 def obstacle_text(obstacle: Obstacle) -> str:
@@ -78,6 +86,7 @@ class Guard:
         is_set_aside: Callable[[ArtifactKey], bool],
         is_undelivered: Callable[[Record], bool],
         is_being_signed: Callable[[Record], bool],
+        is_readable: Callable[[Record], bool],
     ) -> None:
         self._name = context.name
         self._catalog = context.catalog
@@ -92,6 +101,7 @@ class Guard:
         self._is_set_aside = is_set_aside
         self._is_undelivered = is_undelivered
         self._is_being_signed = is_being_signed
+        self._is_readable = is_readable  # here, or on a disk that we share
         self._pledges: dict[bytes, float] = {}  # entry -> when our pledge expires, earliest first
         self._collected: dict[Record, None] = {}  # databases that the local collector has read
 
@@ -244,6 +254,7 @@ class Guard:
         | `KEEP` | enough other disks have pledged the version, or its author has ended it |
         | `SURPLUS` | as for `KEEP`, and no user or rule here wants the copy (`is_held_for_others`) |
         | `NO_ROOM` | as for `SURPLUS`, but a retired author's version usually needs no pledges |
+        | either, if outranked | see `_missing_for_outranked` |
         | `SOURCE_DELETED` | the version is safe elsewhere: see `_missing_for_deleted_source` |
         | `ROTATED` | we published the version; `folders/mirror/own_copies.py` checks the other conditions |
         | `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
@@ -265,6 +276,8 @@ class Guard:
                 return self._missing_for_eviction(Purpose.EVICTION, removal)
             case Cause.SURPLUS | Cause.NO_ROOM if not self.is_held_for_others(record):
                 return Unmet.WANTED_HERE
+            case Cause.SURPLUS | Cause.NO_ROOM if self._rules.is_outranked_for(self._rules.me, record):
+                return self._missing_for_outranked(removal)
             case Cause.SURPLUS:
                 return self._missing_for_eviction(Purpose.SURPLUS, removal)
             case Cause.NO_ROOM if Claim.OTHERS_GAMES not in claims and self._is_of_retired_node(record):
@@ -346,6 +359,37 @@ class Guard:
             return missing
         staying = [holder.peer for holder in self._placement.staying(removal.holders)]
         return Unmet.LAST_OUTSIDE if self._placement.is_last_outside(record, staying) else missing
+
+    def has_later_step_back(self, record: Record) -> bool:
+        """Return whether a version is outranked here by a winner that we have, and by one to go back to."""
+        if not self._rules.is_outranked_for(self._rules.me, record):
+            return False
+        winner, *step_back = self._rules.ranking.leading(record)
+        return bool(step_back) and self._is_readable(winner)
+
+    def _missing_for_outranked(self, removal: RemoveCopy) -> Unmet | None:
+        """Return why we must keep a version that other authors have outranked; None if we need not.
+
+        The winner must be here. A full disk may keep it out, so the next version will do then. All `copies`
+        are needed in either case: the other nodes that deliver this name have no use for the version either.
+
+        Two token nodes can outrank any npz, confirm its copies, and vanish. So an enrolled node also needs a
+        replica on another enrolled node, or in a trusted bucket. The author's copy is no replica: its user
+        may delete that file.
+        """
+        record, is_forced = removal.record, removal.cause is Cause.NO_ROOM
+        if missing := self._missing_for_eviction(Purpose.EVICTION if is_forced else Purpose.SURPLUS, removal):
+            return missing
+        enrolled = (holder for holder in self._placement.staying(removal.holders) if holder.enrolled)
+        is_trusted = are_enough(Purpose.TRUST, self._placement.with_bucket(record, enrolled))
+        if self._rules.myself().enrolled and not is_trusted:
+            return Unmet.ONLY_TOKEN_NODES
+        leading = self._rules.ranking.leading(record)
+        if not any(map(self._is_readable, leading if is_forced else leading[:1])):
+            return Unmet.WINNER_MISSING
+        # Its undo copies would go with it, and may be the only step back. `undo.py` decides about them first.
+        has_undo = any(Claim.UNDO in claims for claims in self._versions.claims(record.key).values())
+        return Unmet.WANTED_HERE if has_undo else None
 
     def _missing_for_deleted_source(self, removal: RemoveCopy) -> Unmet | None:
         """Return why we must keep our copy of a file that our user has deleted; None if we need not.

@@ -552,6 +552,12 @@ class Pushes:
         self._pushes[record.key.hash] = push
         return [Tell(DataSyncStarted(*push.common(self._node)))]
 
+    def cancel(self, record: Record) -> None:
+        """Stop tracking the push of a version, if there is one, as when a newer version replaces it."""
+        push = self._pushes.get(record.key.hash)
+        if push is not None and push.record == record:
+            del self._pushes[record.key.hash]
+
     def confirmed(self, key_hash: bytes, sequence: int, holder: str, now: float) -> Out:
         """Handle a node's confirmation of a verified copy."""
         push = self._pushes.get(key_hash)

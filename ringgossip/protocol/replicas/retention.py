@@ -90,8 +90,21 @@ class Retention:
 
     def lacks_holders(self, removal: RemoveCopy, now: float) -> bool:
         """Return whether a removal would have too few pledges even if every holder gave one."""
+        return self._obstacle(removal, self._stand_ins(removal), now) in LACKS_HOLDERS
+
+    def _stand_ins(self, removal: RemoveCopy) -> dict[PeerId, StandIn]:
+        """Return the holders whose pledges we would request."""
         stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
-        return self._obstacle(removal, stand_ins, now) in LACKS_HOLDERS
+        if not self._relies_on_keepers(removal):
+            return stand_ins
+        return {peer: stand_ins[peer] for peer in self._rules.pullers(removal.record) if peer in stand_ins}
+
+    def _relies_on_keepers(self, removal: RemoveCopy) -> bool:
+        """Return whether many holders remove this version at once, because it is outranked.
+
+        They must not rely on each other, so only its keepers are asked, and their pledges are binding.
+        """
+        return removal.cause is Cause.SURPLUS and bool(self._rules.census_of(removal.record).releasing)
 
     def _obstacle(self, removal: RemoveCopy, pledged: Iterable[PeerId], now: float) -> Obstacle | None:
         """Return what would still prevent a removal if these peers had pledged; None if nothing."""
@@ -110,7 +123,7 @@ class Retention:
         """
         if not self._guard.obstacle(removal, now):
             return [removal]
-        stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
+        stand_ins = self._stand_ins(removal)
         if self._obstacle(removal, stand_ins, now):
             return []
         linked = {peer: stand_in for peer, stand_in in stand_ins.items() if self._dialing.linked(peer)}
@@ -131,7 +144,7 @@ class Retention:
         # only a confirmation that the stand-in exists now. A binding one would stop a trainer from updating
         # its copy of a database in place, so it would fall behind whenever another node drops a backup copy.
         # The trainer still cannot remove its copy without collecting new pledges.
-        is_binding = removal.cause not in (Cause.SURPLUS, Cause.NO_ROOM)
+        is_binding = removal.cause not in (Cause.SURPLUS, Cause.NO_ROOM) or self._relies_on_keepers(removal)
         out: Out = []
         for peer, stand_in in stand_ins.items():
             if eviction.asked.get(peer) != stand_in.entry:

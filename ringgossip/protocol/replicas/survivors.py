@@ -223,7 +223,9 @@ class Survivors:
         if self._is_held(newest):
             self._seen.add(key.hash)
             self._reset(key)
-            return [] if before == newest else self._want(newest, now)
+            return (
+                [] if before == newest else self._rules.ranking.changed(newest, now) + self._want(newest, now)
+            )
         in_bucket = self._placement.bucket.is_source_of(key)
         is_joining = self._membership.seeds() and len(self._membership.members()) == 1
         if is_joining and not in_bucket:
@@ -248,6 +250,7 @@ class Survivors:
         if fallback == before:
             return out
         self._fallbacks[key] = fallback
+        out += self._rules.ranking.changed(newest, now)
         # If `optimizer` falls back, readers also need the previous `model`, which was saved together with it.
         self._earlier.changed(now)
         if fallback is None:

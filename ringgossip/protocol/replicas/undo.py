@@ -13,10 +13,13 @@ change as `Life.undoable`. Each node that had received the old file then keeps i
   `step-200.pth`, that file *displaces* `step-100.pth` as the undo copy of their *series* (the checkpoints
   that replace each other).
 
-An undo copy is also removed a week after the change, or when the disk, a quota or `keep:` needs its room. It
-may then go into the trash (`trash.py`). Undo copies stay in the inventory, are announced to peers, and need
-no budget. The trash goes further back, but is unannounced and has a budget. The manual calls both "history";
-`history.py` keeps no files, and only finds and downloads older versions.
+An undo copy is also removed a week after the change, when other trainers have outranked its author
+(`policy/ranking.py`), or when the disk, a quota or `keep:` needs its room. It may then go into the trash
+(`trash.py`).
+
+Undo copies stay in the inventory, are announced to peers, and need no budget. The trash goes further back,
+but is unannounced and has a budget. The manual calls both "history"; `history.py` keeps no files, and only
+finds and downloads older versions.
 
 Below, a *save* is the files that a program wrote together, such as a model and its optimizer. The *visible*
 version of a name is the newest complete one on this node.
@@ -182,6 +185,8 @@ class Undo:
                 reason = "it has expired"
             elif record in too_old:
                 reason = "the time to undo its replacement has passed"
+            elif self._guard.has_later_step_back(record):
+                reason = "other nodes have saved this name since"
             elif record.kind in kinds_beyond_keep or self._context.transfer.quotas.is_short(record):
                 reason = "`keep:` or `quota:` leaves no room for it"
             elif self._is_disk_short(max(_COPIES_OF_NEXT_SAVE * record.size, failed_download), releasable):

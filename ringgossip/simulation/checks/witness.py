@@ -126,6 +126,7 @@ class Witness:
         held = [copy.record for version, copy in disk.holdings.items() if version not in trashed]
         trash = [copy.record for version, copy in disk.holdings.items() if version in trashed]
         machine = Machine(node.name, held, is_lasting(spec), trash)
+        machine.deliver = spec.deliver
         machine.limits_history = spec.rules.disk.history_bytes is not None
         _, machine.reads, machine.takes, machine.keeps = self._rights[node.index]
         machine.behind = max(0.0, -node.clock.offset - node.clock.wall_offset)

@@ -40,6 +40,7 @@ class _Drawing:
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
         self._is_forking = seed % 13 == 7
+        self._takes_turns = seed % 19 in (2, 5) and not self._is_failover
         self._is_mirror = seed % 11 == 1
         has_program = with_programs and (self._is_mirror or seed % 9 == 8)
         self._saving = Random(derive(seed, "saves")) if has_program else None
@@ -51,6 +52,7 @@ class _Drawing:
         if seed % 7 == 3:
             self._node_keys["disk"] = {"history_bytes": (0, 250_000)[seed // 7 % 2]}
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
+        self._names = list("abcde") if self._takes_turns else self._names
         self._present = list(self._names)  # nodes that have joined and are not permanently removed
         self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
         if self._is_failover or self._is_mirror:
@@ -60,15 +62,19 @@ class _Drawing:
             self._subjects += self._some([LOG], 0.5 if self._subjects else 1.0)
         if self._is_fleet:
             self._subjects = list(dict.fromkeys([DATABASE, *self._subjects]))
+        if self._takes_turns:
+            self._subjects = list(dict.fromkeys([MODEL, *self._subjects]))
         self._kinds = sorted({_kind(subject) for subject in self._subjects})
         self._authors = self._names[: self._one((1, 2, 2) if self._is_pipeline else (1, 1, 2))]
         self._authors = self._names[:2] if self._is_failover else self._authors
+        if self._takes_turns:
+            self._authors = self._names[:4]
         self._sharing = self._chance(0.5) or self._is_mirror or self._is_fleet
         self._pointer = self._pointer_entry() if self._is_pipeline else {}
         self._is_slow = self._chance(0.2)
         self._across = self._chance(0.4) or self._is_failover
         self._rules = self._retention() if self._chance(0.75) or self._is_failover else []
-        self._rules = self._some(self._rules, 0.3) if self._is_mirror else self._rules
+        self._rules = self._some(self._rules, 0.3) if self._is_mirror or self._takes_turns else self._rules
         self._peers = [self._peer(name) for name in self._names]
         self._written: list[Data] = []  # `by`, `kind` and `name` of each file so far
         self._step = 0
@@ -148,6 +154,8 @@ class _Drawing:
             peer |= self._maybe(0.25, collect=True, want=self._kinds) if "games" in self._kinds else {}
         if self._is_pipeline:
             peer |= self._maybe(0.3 if name in self._authors else 0.9, deliver=self._deliver())
+        elif self._takes_turns:
+            peer |= self._maybe(0.9, deliver=[{"kind": "models"}])
         return peer
 
     def _features(self) -> None:
@@ -253,6 +261,13 @@ class _Drawing:
             keys["name"] += ".{n}"
             self._written[-1] = self._written[-1] | {"name": keys["name"].replace("{n}", "1")}
         self._now += every * count
+
+    def _take_turns(self) -> None:
+        """Let several trainers save one name, and leave the others time to remove what is outranked."""
+        for _ in range(4):
+            self._write(subjects=[MODEL])
+            self._now += self._one(_GAPS)
+        self._now += self._one((0, 8, 15))
 
     def _play(self) -> None:
         """Let a database grow for a while, also during the next steps."""
@@ -453,6 +468,7 @@ class _Drawing:
         steps += [self._reuse, self._restore] * 2 if self._is_forking else []
         steps += [self._rotate] * 3 if self._is_mirror else []
         steps += [self._play] * 3 if self._is_fleet else []
+        steps += [self._take_turns] * 3 if self._takes_turns else []
         self._write()
         for _ in range(self._one((10, 16, 24))):
             self._now += self._one(_GAPS)

@@ -20,12 +20,15 @@ def require_history(oracle: Oracle, name: str, record: Record) -> None:
 
     - it is short of room, has a `history_bytes` or `keep:` limit, or is running `gc`;
     - it is the author, or does not replicate everything of this kind;
+    - it is the newest version of an outranked author, which stays listed;
     - it has the same content (`root`) as another version; or
     - the guarantee does not cover this version.
     """
     here = oracle.machines[name]
     needs_room = here.is_short_of_room or here.limits_history or record.kind in here.keeps
     if needs_room or oracle.collecting.get(name) or record.origin == name or record.kind not in here.takes:
+        return
+    if here.may_be_outranked(record) and here.known.get(record.key) == record:
         return
     others = (copy for copy in (*here.held, *here.trash) if copy != record)
     if _is_promised(oracle.ledger, record) and not any(copy.root == record.root for copy in others):

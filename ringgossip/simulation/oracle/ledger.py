@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from ringgossip.config.settings import RetentionRule
+from ringgossip.config.settings import DeliverRule, RetentionRule
 from ringgossip.content.order import numbers
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.filters import fits
@@ -64,10 +64,23 @@ class Machine:
     takes: Collection[str] = ()  # the kinds of which it wants everything
     stores: Collection[str] = ()  # the kinds that it uploads to the bucket
     keeps: Mapping[str, int | None] = field(default_factory=dict)  # the kinds of `keep:`, with their `newest`
+    deliver: Sequence[DeliverRule] = ()
 
     def state(self, record: Record) -> str:
         """Return how this node shows a version's artifact to have ended; empty if it is listed."""
         return self.unlisted(self.known.get(record.key, record))
+
+    def may_be_outranked(self, record: Record) -> bool:
+        """Return whether it delivers one author of this name, and knows two others or an equal one."""
+        rules = [rule for rule in self.deliver if rule.matches(record.kind, record.name)]
+        if KINDS[record.kind].live or not rules or any(rule.is_by_node for rule in rules):
+            return False
+        named = [
+            other for key, other in self.known.items() if key._replace(origin=record.origin) == record.key
+        ]
+        rivals = [other.root for other in named if other.origin != record.origin]
+        has_equal = record.root in rivals or self.known.get(record.key, record).root in rivals
+        return record.origin != self.name and (len(rivals) > 1 or has_equal)
 
     def wants_all(self, kind: str) -> bool:
         """Return whether it wants a copy of every artifact of a kind."""

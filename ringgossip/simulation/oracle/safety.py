@@ -192,6 +192,10 @@ class Oracle:
             if self._is_earlier_database(record):
                 raise Violation("epochs_kept", "the last copy of an earlier database was removed", what)
             raise Violation("nothing_lost", "the last copy was removed", what)
+        if here.is_enrolled and here.may_be_outranked(record) and record.kind not in here.keeps:
+            trusted = [copy for machine, copy in others if machine.is_enrolled or machine.name == BUCKET]
+            if not (ledger.covers(trusted, record) or ledger.may_be_ended(record)):
+                raise Violation("nothing_lost", "an enrolled node relied on token nodes alone", what)
         lasting = [*here.held, *(one for machine, one in others if machine.lasting)]
         is_deleted = record.origin == name and not KINDS[record.kind].live  # The user deleted this very file.
         if here.lasting and not (is_deleted or ledger.covers(lasting, record) or ledger.may_be_ended(record)):
@@ -224,6 +228,8 @@ class Oracle:
             raise Violation("space_returns", "a version that `versions` keeps was removed", what)
         is_undoable = all(successor.keeps_previous for successor in successors)
         is_previous = len({one.root for one in rest}) == 1 and rest[0].sequence > record.sequence
+        if here.may_be_outranked(record):
+            return  # `history.py` checks that it stays in the history.
         if is_undoable and is_previous and not (may_go or is_surplus_backup or here.is_short_of_room):
             raise Violation("nothing_lost", "the previous version of a shared model was removed", what)
 

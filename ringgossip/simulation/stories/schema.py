@@ -659,6 +659,7 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
     given["share"] = tuple(ShareFolder(folder=Path("/user"), **dict(one)) for one in said.share)
     given["deliver"] = tuple(DeliverRule(folder=Path("/delivered"), **dict(one)) for one in said.deliver)
     if said.deliver:  # A node wants what it delivers.
+        rules["deliver"] = given["deliver"]
         rules["want_filters"] = (*common.want_filters, *(Filter(one.kind, one.match) for one in said.deliver))
     if said.keep_newest is not None:
         # node.yaml has no `newest: 0`; a limit of one byte keeps nothing either.

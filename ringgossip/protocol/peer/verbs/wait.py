@@ -61,7 +61,7 @@ def newest_records(m: Machines, slot: Slot, deadline: float) -> Task[None]:
 def ask(m: Machines, record: Record) -> Out:
     """Request this version of an artifact, or a later one. Idempotent."""
     if m.rules.is_asked(record):
-        return []
+        return m.fetching.claim(record)
     return m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)[1]
 
 
