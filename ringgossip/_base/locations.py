@@ -5,6 +5,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from ringgossip._base.text import quoted
+
 # What `join` and `start` keep in the data folder.
 CREDENTIALS = "credentials"
 AUTHORITY = "authority"
@@ -118,16 +120,15 @@ def start_command(data: Path | str) -> str:
 
     If an enabled service runs that peer, return the command that starts the service.
     """
-    import shlex
 
     if _has_service(data):
         return "sudo systemctl start ringgossip"
     if words := last_command(data):
-        return shlex.join(words)
+        return quoted(*words)
     if not os.path.isdir(f"{data}/{CREDENTIALS}"):  # noqa: PTH112
         return "ringgossip peer --config ..."
     verb = "start" if os.path.isdir(f"{data}/{AUTHORITY}") else "peer"  # noqa: PTH112
-    return f"ringgossip {verb} --data {shlex.quote(str(data))} ..."
+    return f"ringgossip {quoted(verb)} --data {quoted(data)} ..."
 
 
 def _has_service(data: Path | str) -> bool:

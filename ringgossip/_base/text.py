@@ -97,8 +97,21 @@ def utc_text(seconds: float) -> str:
     return dt.datetime.fromtimestamp(seconds, dt.timezone.utc).strftime("%Y-%m-%d %H:%M UTC")
 
 
+# --- advised commands -----------------------------------------------------------------------------
+# Users paste them into a shell, often as root, and any member can publish a name such as `$(reboot).db`.
+
+
+def quoted(*words: object) -> str:
+    """Return these words as a shell must get them. Every computed part of a command passes through here."""
+    return shlex.join(map(str, words))
+
+
+def command_for(verb: str, kind: str, name: str, *options: object) -> str:
+    """Return a command that takes KIND and NAME. A name that begins with a dash is not taken for a flag."""
+    words = [*options, "--", kind, name] if name.startswith("-") else [kind, name, *options]
+    return quoted("ringgossip", verb, *words)
+
+
 def rollback_command(kind: str, origin: str, name: str, sequence: int) -> str:
     """Return the shell command that brings back a version."""
-    options = ["--to", str(sequence), *(["--origin", origin] if origin else [])]
-    words = [*options, "--", kind, name] if name.startswith("-") else [kind, name, *options]
-    return f"ringgossip rollback {shlex.join(words)}"
+    return command_for("rollback", kind, name, "--to", sequence, *(["--origin", origin] if origin else []))

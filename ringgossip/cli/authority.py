@@ -1,7 +1,6 @@
 """The commands that use the cluster's authority: init, enroll, token and rotate-keys."""
 
 import os
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -9,7 +8,7 @@ import click
 from click.core import ParameterSource
 
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN, default_data, token_copy
-from ringgossip._base.text import utc_text
+from ringgossip._base.text import quoted, utc_text
 from ringgossip.cli.options import (
     data_option,
     duration,
@@ -85,7 +84,7 @@ def init_command(folder: Path, cluster: str, as_json: bool) -> None:
             f"Keep that folder private and back it up: anyone who has it can add nodes.\n"
             f"\n"
             f"Next, once for every node:\n"
-            f"  ringgossip enroll {folder} --node NAME"
+            f"  ringgossip enroll {quoted(folder)} --node NAME"
         ),
     )
 
@@ -179,8 +178,8 @@ def _next_steps(written: Path, node: str, cluster: str, generation: int) -> str:
         f"\n"
         f"Next:\n"
         f"  1. copy its files to the node:\n"
-        f"       ssh {node} mkdir -p {_CREDENTIALS_DIR}\n"
-        f"       scp -p {shlex.quote(str(written))}/* {node}:{_CREDENTIALS_DIR}/\n"
+        f"       ssh {quoted(node)} mkdir -p {_CREDENTIALS_DIR}\n"
+        f"       scp -p {quoted(written)}/* {quoted(node)}:{_CREDENTIALS_DIR}/\n"
         f"  2. write {_CREDENTIALS_DIR}/node.yaml there:\n"
         f"       cluster: {cluster}\n"
         f"       node: {node}\n"
@@ -299,14 +298,14 @@ def token_command(
         rights = rights_phrase(token.grant.may, token.grant.reads)
         note(f"{name} admits {token.names}{f' until {ends}' if ends else ''}; they may {rights}.")
     if is_new and not as_json:
-        subject = name if folder is None else f"{shlex.quote(str(authority))} {name}"
+        subject = [name] if folder is None else [str(authority), name]
         if is_in_data:
             note("The peer on that folder extends it for as long as the file stays there.")
         elif peer_extends:
             note("The peer on this machine extends it every day.")
         else:
-            note(f"To extend it: ringgossip extend {subject} --expires 30d")
-        note(f"To revoke it: ringgossip revoke {subject}")
+            note(f"To extend it: ringgossip extend {quoted(*subject)} --expires 30d")
+        note(f"To revoke it: ringgossip revoke {quoted(*subject)}")
     if output is None or as_json:
         emit(result, as_json, token.text)
 

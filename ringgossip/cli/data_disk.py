@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ringgossip._base.text import bytes_text
+from ringgossip._base.text import bytes_text, quoted
 from ringgossip.config import PeerConfig
 from ringgossip.node.shared_disk import mount_of
 from ringgossip.node.sharing.scanning import scan_folder
@@ -36,7 +36,7 @@ def check_data_disk(config: PeerConfig) -> Unsuitable | None:
         return None
     better = mount_of(elsewhere[0]) / ".ringgossip"
     remedy = (
-        f"stop the peer, move that folder to the other disk, and add --data {better} "
+        f"stop the peer, move that folder to the other disk, and add --data {quoted(better)} "
         "to each command, or set RINGGOSSIP_DATA"
     )
     if file_system_of(config.data) in LAYERS and file_system_of(elsewhere[0]) not in LAYERS:

@@ -20,7 +20,7 @@ import trio
 from ringgossip._base import disks
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import exists, is_dir
-from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
+from ringgossip._base.text import bytes_text, names_text, printable, quoted, seconds_text
 from ringgossip._base.volumes import Volume
 from ringgossip.cli.config import draft_of_new_node
 from ringgossip.cli.data_disk import LAYERS, check_data_disk, file_system_of
@@ -156,8 +156,8 @@ def check_credentials(config: PeerConfig, not_after: int = 0) -> list[Finding]:
     secrets = [folder / name for name in (NODE_KEY, GOSSIP_KEYS, AUTHORITY_KEY)]
     open_to_others = [path for path in secrets if exists(path) and path.stat().st_mode & 0o077]
     if open_to_others and not ignores_modes(folder):
-        names = " ".join(map(str, open_to_others))
-        found.append(wrong("credentials", "other users may read or change secrets", f"chmod 600 {names}"))
+        remedy = f"chmod 600 {quoted(*open_to_others)}"
+        found.append(wrong("credentials", "other users may read or change secrets", remedy))
     if exists(folder / AUTHORITY_KEY):
         text = f"{folder / AUTHORITY_KEY} admits nodes to the cluster, and should not be stored on a node"
         do = "keep it on a machine that is not rented, and delete it here"

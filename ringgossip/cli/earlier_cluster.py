@@ -15,6 +15,7 @@ from typing import Final
 
 from ringgossip._base.locations import CREDENTIALS, JOIN_TOKEN, default_data, last_flag, last_folder_flags
 from ringgossip._base.paths import exists
+from ringgossip._base.text import quoted
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
 
@@ -43,10 +44,13 @@ def check_new_cluster(config: PeerConfig, file: Path | None, is_explicit: bool) 
             "not mounted. Its machines do not follow: see `ringgossip help recovery`"
         )
     text = f"these folders belong to the cluster in {existing}, and {config.data} has none"
-    remedy = f"to continue that cluster, start with --data {existing}, or move that folder to {config.data}"
+    remedy = (
+        f"to continue that cluster, start with --data {quoted(existing)}, "
+        f"or move that folder to {config.data}"
+    )
     if is_explicit:
         return f"this is a second cluster, which the machines of the first do not follow: {remedy}"
-    raise UsageError(f"{text}: {remedy}; to start a second one, add --data {config.data}")
+    raise UsageError(f"{text}: {remedy}; to start a second one, add --data {quoted(config.data)}")
 
 
 def check_replacement(config: PeerConfig) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from ringgossip._base.text import names_text, utc_text
+from ringgossip._base.text import names_text, quoted, utc_text
 from ringgossip.cli.authority import authority_and_subject, locate, name_of_token, order_option, write_output
 from ringgossip.cli.options import data_option, duration, json_option, local_client, read_input
 from ringgossip.cli.output import emit
@@ -95,7 +95,7 @@ def _text(result: dict[str, Any], changed: bool) -> str:
     if not result["handed"]:
         return (
             f"The order that extends {token} until {end} is in {file}.\n"
-            f"Give it to a peer:\n  ringgossip extend {file} --data DIR"
+            f"Give it to a peer:\n  ringgossip extend {quoted(file)} --data DIR"
         )
     text = f"{token} is valid until {end}; the order is being sent to all members."
     if not changed:

@@ -12,6 +12,7 @@ from importlib.resources import files
 
 import click
 
+from ringgossip._base.text import quoted
 from ringgossip.cli.app import COMMANDS, app
 from ringgossip.cli.options import json_option, unused_data_option
 from ringgossip.cli.output import emit
@@ -140,7 +141,7 @@ def page(topic: str) -> str:
     def reference(link: re.Match[str]) -> str:
         """Replace a link to another page with the command that shows it."""
         words, target = link.groups()
-        return words if target == topic else f"{words} (`ringgossip help {target}`)"
+        return words if target == topic else f"{words} (`ringgossip help {quoted(target)}`)"
 
     return re.sub(r"\[([^]]+)\]\(([\w-]+)\.md(?:#[\w-]+)?\)", reference, text)
 

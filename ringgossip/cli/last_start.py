@@ -1,13 +1,13 @@
 """Record the command that runs a data folder's peer, for advice, for `export`, and for its `--advertise`."""
 
 import os
-import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ringgossip._base.locations import LAST_COMMAND, FolderFlag, last_flag, last_folder_flags
+from ringgossip._base.text import quoted
 from ringgossip.errors import UsageError
 
 if TYPE_CHECKING:
@@ -140,4 +140,4 @@ def record(data: Path, words: list[str]) -> None:
     from ringgossip.identity.files import PUBLIC, write_atomic
 
     with suppress(OSError):  # A full disk must not prevent startup; the advice is then more general.
-        write_atomic(data.absolute() / LAST_COMMAND, os.fsencode(f"{shlex.join(words)}\n"), PUBLIC)
+        write_atomic(data.absolute() / LAST_COMMAND, os.fsencode(f"{quoted(*words)}\n"), PUBLIC)

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ringgossip._base.locations import LAST_COMMAND, ROOT_DATA, default_data, last_folder_flags, user_data
+from ringgossip._base.text import quoted
 from ringgossip.config.environment import local_data
 from ringgossip.errors import RinggossipError, UsageError
 
@@ -33,7 +34,7 @@ def data_of_sudo_user(data: str | None, config: Path | None, folders: Set[Path])
         if chosen is None and _has_used(ROOT_DATA, folders):
             raise UsageError(
                 f"these folders belong to the node in {ROOT_DATA}, and a second node would send them again: "
-                f"run this command as root; for a second node, add --data {default_data()}"
+                f"run this command as root; for a second node, add --data {quoted(default_data())}"
             )
         return None
     if not (sudo_user := os.environ.get("SUDO_USER")):

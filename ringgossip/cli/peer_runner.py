@@ -7,7 +7,6 @@ immediately.
 
 import contextlib
 import os
-import shlex
 import signal
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.compat import BaseExceptionGroup
+from ringgossip._base.text import quoted
 from ringgossip.cli import last_start
 from ringgossip.cli.journal import Journal, discard_unwritable, try_write
 from ringgossip.cli.output import print_json, say
@@ -86,7 +86,7 @@ def run(
 
     def opened(peer: "Peer") -> None:
         config = peer.config
-        if dropped := shlex.join(last_start.dropped_flags(config)):
+        if dropped := quoted(*last_start.dropped_flags(config)):
             text = f"the previous start had {dropped}, which this one lacks"
             journal.tell(
                 f"{text}: to keep using these folders as before, restart with those flags", "warning"
@@ -97,7 +97,7 @@ def run(
         words = last_start.command_of(str(context.command.name), given, flags, config.data)
         if file := last_start.dropped_config(words, config.data):
             text = f"the previous start read {file}, and this one lacks its settings"
-            journal.tell(f"{text}: to keep them, restart with --config {file}", "warning")
+            journal.tell(f"{text}: to keep them, restart with --config {quoted(file)}", "warning")
         last_start.record(config.data, last_start.with_earlier_folders(words, config))
         on_open(peer)
 

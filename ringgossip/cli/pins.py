@@ -4,6 +4,7 @@ from pathlib import Path
 
 import click
 
+from ringgossip._base.text import command_for
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit
 
@@ -25,7 +26,7 @@ def pin_command(artifact: str, data: Path | None, as_json: bool) -> None:
     if everywhere:
         text = f"{pinned.text} is pinned, and expires on no node."
     elif pinned.path is None:
-        text += f" No copy is here yet: `ringgossip wait {pinned.kind} {pinned.name}` fetches one."
+        text += f" No copy is here yet: `{command_for('wait', pinned.kind, pinned.name)}` fetches one."
     emit({"artifact": pinned.as_dict(), "everywhere": everywhere}, as_json, lambda: text)
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import bytes_text, estimate_text, names_text
+from ringgossip._base.text import bytes_text, estimate_text, names_text, quoted
 from ringgossip.cli.authority import authority_and_subject, locate, name_of_token, order_option, write_output
 from ringgossip.cli.kept_games import KeptGames
 from ringgossip.cli.members import is_refused, node_named
@@ -329,7 +329,7 @@ def _retirement_text(result: dict[str, Any], replaced: bool) -> str:
     return (
         f"The order that retires {node} is in {file}.\n"
         f"It will hide everything that {node} published, also what other nodes hold.\n"
-        f"Give it to a peer:\n  ringgossip retire {file} --data DIR"
+        f"Give it to a peer:\n  ringgossip retire {quoted(file)} --data DIR"
     )
 
 

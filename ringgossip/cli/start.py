@@ -7,7 +7,6 @@ not at all, and the next start creates what an interrupted one left out.
 import ipaddress
 import re
 import secrets
-import shlex
 import shutil
 import socket
 import time
@@ -22,6 +21,7 @@ import click
 from ringgossip._base import locations
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN
 from ringgossip._base.paths import exists, is_dir, is_file
+from ringgossip._base.text import quoted
 from ringgossip.cli.authority import reads_option, rights_phrase, write_token
 from ringgossip.cli.earlier_cluster import check_new_cluster, check_replacement, mark_folders
 from ringgossip.cli.journal import Journal, try_write
@@ -253,7 +253,7 @@ class _Invitation:
                     refused.setdefault(right, []).append(kind)
         self._say(
             f"To add a machine, copy the secret {self._file} to it, and run there:\n"
-            f"\n  {shlex.join(words)}\n\n"
+            f"\n  {quoted(*words)}\n\n"
             f"It may {rights_phrase(**rights)}.\n"
             "To try this on one machine, use another folder and add --data DIR."
         )
@@ -263,7 +263,8 @@ class _Invitation:
             swapped = "if this machine writes them, use --mirror or --share instead; " * (right == "may")
             self._journal.tell(
                 f"joining machines may not {theirs} the {', '.join(kinds)} that this one {ours}: {swapped}"
-                f"to allow it, give them the token that `ringgossip token --{right} {needed}` makes",
+                f"to allow it, give them the token that `ringgossip token --{quoted(right)} "
+                f"{quoted(needed)}` makes",
                 "warning",
             )
         with suppress(ValueError):  # a host name

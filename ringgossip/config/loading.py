@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ringgossip._base.locations import CREDENTIALS, JOIN_TOKEN, default_data, last_flag
+from ringgossip._base.text import quoted
 from ringgossip.config.environment import (
     TOKEN_VARIABLE,
     USUAL_CREDENTIALS,
@@ -346,12 +347,14 @@ def _load_hosts(
     if not settings.share and any(each.key == "share" for each in found.suggestions):
         notices.append(
             f"{path.name} has no `share:`, so this peer publishes no file by itself; "
-            f"`ringgossip config import {path} --node {found.node} --folders` prints a node.yaml that does"
+            f"`ringgossip config import {quoted(path)} --node {quoted(found.node)} --folders` "
+            "prints a node.yaml that does"
         )
     if found.bucket:
         notices.append(
             f"{path.name}: sync_routing.s3: this peer does not use the bucket; "
-            f"`ringgossip config import {path} --node {found.node}` prints a node.yaml that does"
+            f"`ringgossip config import {quoted(path)} --node {quoted(found.node)}` "
+            "prints a node.yaml that does"
         )
     return replace(settings, origins=origins, notices=(*notices, *empty_matches(merged)))
 

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ringgossip._base.paths import is_dir
+from ringgossip._base.text import quoted
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.identity.authority import AUTHORITY_CERTIFICATE, GOSSIP_KEYS, NODE_CERTIFICATE, NODE_KEY
@@ -121,7 +122,8 @@ class Credentials:
         authority = _certificate(AuthorityCertificate.parse, folder / AUTHORITY_CERTIFICATE, again)
         certificate = _certificate(NodeCertificate.parse, folder / NODE_CERTIFICATE, again)
         again = (
-            f"run `ringgossip enroll DIR --node {certificate.name} -o NEW` on the authority's machine, "
+            f"run `ringgossip enroll DIR --node {quoted(certificate.name)} -o NEW` "
+            "on the authority's machine, "
             f"and copy the files in NEW to {folder}"
         )
         if certificate.grant is not None:

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
+from ringgossip._base.text import quoted
 from ringgossip.errors import CredentialsError
 
 # --- writing ----------------------------------------------------------------------------------
@@ -83,7 +84,7 @@ def not_accessible(path: Path, folder: Path) -> CredentialsError:
     except OSError:
         remedy = "a folder above it is closed; move it elsewhere, or run ringgossip as its owner"
     else:
-        command = f"sudo chown -R {os.geteuid()} {folder} && chmod -R u+rX {folder}"
+        command = f"sudo chown -R {os.geteuid():d} {quoted(folder)} && chmod -R u+rX {quoted(folder)}"
         remedy = f"run `{command}`, or run ringgossip as its owner"
     return CredentialsError.because(f"{path} is not accessible to this user", remedy)
 
@@ -107,7 +108,7 @@ def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
     if secret and mode & 0o007:
         if not ignores_modes(path.parent):
             problem = f"{path} is a secret, and every user here can read it"
-            raise CredentialsError.because(problem, f"run `chmod 600 {path}`")
+            raise CredentialsError.because(problem, f"run `chmod 600 {quoted(path)}`")
         _warn_of_open_volume()
     if len(content) > MAX_FILE_BYTES:
         raise CredentialsError.because(f"{path} is too large for a credentials file", remedy)

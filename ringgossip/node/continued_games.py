@@ -6,7 +6,6 @@ That is still a guess: nothing is deleted or hidden, and the user decides.
 """
 
 import os
-import shlex
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -19,7 +18,7 @@ import trio
 
 from ringgossip._base.locations import AUTHORITY
 from ringgossip._base.passes import SMALL_BYTES, rest_after
-from ringgossip._base.text import names_text
+from ringgossip._base.text import names_text, quoted
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.sharing.continuations import possible_continuations
@@ -52,7 +51,7 @@ class ContinuedGames:
         self._continued: dict[Record, _Continuation] = {}
         self._delivered: dict[Record, Path] = {}  # of the continued files; `retire` leaves these in place
         data = engine.store.data
-        self._authority = shlex.quote(str(data)) if (data / AUTHORITY).is_dir() else "AUTHORITY"
+        self._authority = data if (data / AUTHORITY).is_dir() else "AUTHORITY"
 
     def problems(self) -> Iterator[Problem]:
         """Yield a warning for each node whose games seem to be listed twice."""
@@ -68,14 +67,15 @@ class ContinuedGames:
 
     def _remedy(self, old: Record, new: ArtifactKey) -> str:
         path = self._delivered.get(old)
-        delete = "delete its delivered files" if path is None else f"`rm {shlex.quote(str(path))}`"
+        delete = "delete its delivered files" if path is None else f"`rm {quoted(path)}`"
         if not self._query.is_current_name(old.key):
             return f"the old one has ended, but is still delivered: {delete}"
         if old.origin == new.origin:  # It went before it could end the old name. `retire` would end both.
             names = names_text(self._renamed_on(old.origin))
             return f"start that node again if it renamed the file; else have your programs skip {names}"
         return (
-            f"`ringgossip retire {self._authority} --node {old.origin}` unlists all files of that node, "
+            f"`ringgossip retire {quoted(self._authority)} --node {quoted(old.origin)}` "
+            "unlists all files of that node, "
             f"so check with --dry-run first; then {delete}"
         )
 

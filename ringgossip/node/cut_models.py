@@ -1,12 +1,12 @@
 """Judge a model that a scan has found by its predecessor, before it is published. `publish` skips this."""
 
 import os
-import shlex
 from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
+from ringgossip._base.text import command_for, quoted
 from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.folders import Entry, Listing
@@ -155,9 +155,9 @@ def _is_zeros(record: Record) -> bool:
 
 
 def _stump(source: Path, expected: Expectation, flaw: str) -> Stump:
-    command = shlex.join(["ringgossip", "publish", "models", str(source), "--name", expected.name])
+    command = quoted("ringgossip", "publish", "models", str(source), "--name", expected.name)
     remedy = f"if it is whole, run `{command}`"
     if expected.predecessor is not None:
-        good = shlex.quote(expected.predecessor.name)
-        remedy = f"`ringgossip wait models {good}` fetches the one before; {remedy}"
+        fetch = command_for("wait", "models", expected.predecessor.name)
+        remedy = f"`{fetch}` fetches the one before; {remedy}"
     return Stump(f"{source} {flaw}, so its save seems interrupted; {remedy}")

@@ -5,7 +5,6 @@ that file they begin again.
 """
 
 import json
-import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -16,7 +15,7 @@ import trio
 
 from ringgossip._base.locations import AUTHORITY
 from ringgossip._base.passes import rest_after
-from ringgossip._base.text import bytes_text, count_text
+from ringgossip._base.text import bytes_text, count_text, quoted
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 from ringgossip.events import Event, PeerJoined, PeerRecovered, PeerRestarted, PeerTooOld
@@ -109,9 +108,9 @@ class GoneNodes:
                 yield from (record for record in records if self._query.visible(record.key) is not None)
 
     def _remedy(self, gone_for: str) -> str:
-        authority = shlex.quote(str(self._engine.store.data)) if self._has_authority else "AUTHORITY"
+        authority = self._engine.store.data if self._has_authority else "AUTHORITY"
         return (
-            f"`ringgossip retire {authority} --gone-for {gone_for}` ends them permanently "
+            f"`ringgossip retire {quoted(authority)} --gone-for {quoted(gone_for)}` ends them permanently "
             "(try it with --dry-run), and `ringgossip gc --force` then frees their space"
         )
 

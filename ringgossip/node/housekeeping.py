@@ -24,7 +24,7 @@ import trio
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import is_file
-from ringgossip._base.text import names_text
+from ringgossip._base.text import names_text, quoted
 from ringgossip.config import PeerConfig
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import Record
@@ -236,10 +236,14 @@ def expiry(certificate: NodeCertificate, left: float, folder: Path) -> Problem |
     if left > (CERTIFICATE_WARNING if certificate.grant is None else TOKEN_WARNING):
         return None
     state = f"expires in {_days(left)}" if left > 0 else "has expired: other peers now refuse this one"
-    remedy = f"run `ringgossip enroll DIR --node {certificate.name} -o {folder}` and restart this peer"
+    remedy = (
+        f"run `ringgossip enroll DIR --node {quoted(certificate.name)} -o {quoted(folder)}` "
+        "and restart this peer"
+    )
     if certificate.grant is not None:
         remedy = (
-            f"on the authority's machine, run `ringgossip extend {certificate.grant.token} --expires 30d`, "
+            f"on the authority's machine, "
+            f"run `ringgossip extend {quoted(certificate.grant.token)} --expires 30d`, "
             "or get a valid token from `ringgossip token`, and start this peer again with it"
         )
     text = f"the certificate of {certificate.name} {state}"

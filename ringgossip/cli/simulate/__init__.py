@@ -9,13 +9,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
-from shlex import quote
 from typing import Any, get_args
 
 import click
 from click.core import ParameterSource
 
 import ringgossip
+from ringgossip._base.text import quoted
 from ringgossip.cli.options import json_option, unused_data_option
 from ringgossip.cli.output import emit, table
 from ringgossip.config.checks import did_you_mean
@@ -311,9 +311,9 @@ def simulate_command(
     for each in supposed:
         story = suppose(story, each)
     # The command that replays this run, without its --seed.
-    again = f"ringgossip simulate {quote(str(story_path))}"
+    again = f"ringgossip simulate {quoted(story_path)}"
     again += f" --nodes {nodes}" if nodes is not None else ""
-    again += "".join(f" --if {quote(each)}" for each in supposed)
+    again += "".join(f" --if {quoted(each)}" for each in supposed)
     common: dict[str, Any] = {"story": story, "again": again, "as_json": as_json}
     if diff is not None:
         return compare_seeds(*diff, **common)

@@ -1,9 +1,9 @@
 """`ringgossip simulate --explore`: run random stories, and print each kind of failure as a small story."""
 
-from shlex import quote
 from time import monotonic
 from typing import Any
 
+from ringgossip._base.text import quoted
 from ringgossip.cli.output import emit, note
 from ringgossip.cli.simulate.seeds import INTERRUPTED, ProgressPrinter, RunProgress
 from ringgossip.simulation.debugging import Budget
@@ -34,7 +34,7 @@ def run(seeds: range, *, jobs: int, engine_name: str, scheduler: str | None, as_
     if batch.resume_at is not None:
         said["resume"] = f"{AGAIN} --seeds {batch.resume_at}..{seeds.stop - 1} --jobs {jobs}"
         said["resume"] += "" if engine_name == "processes" else f" --engine {engine_name}"
-        said["resume"] += f" --scheduler {quote(scheduler)}" if scheduler else ""
+        said["resume"] += f" --scheduler {quoted(scheduler)}" if scheduler else ""
     emit(said, as_json, lambda: _text(batch, faults, seconds))
     if batch.broken:
         note(f"a worker was killed (too little memory for {jobs} at a time?): {batch.broken}")
@@ -63,7 +63,7 @@ def _text(batch: Batch, faults: list[dict[str, Any]], seconds: float) -> str:
         seeds = ", ".join(map(str, each["seeds"][:_MAX_NAMED]))
         seeds += f" and {len(each['seeds']) - _MAX_NAMED} more" if len(each["seeds"]) > _MAX_NAMED else ""
         lines += ["", f"BROKEN  {each['fault']} (seeds: {seeds})", f"# {each['detail']}"]
-        lines += [f"# Save this story, and run: ringgossip simulate FILE --seed {each['seed']}"]
+        lines += [f"# Save this story, and run: ringgossip simulate FILE --seed {each['seed']:d}"]
         lines.append(each["yaml"].rstrip())
     for seed in batch.differing:
         lines.append(f"DIFFERS seed {seed} gave two hashes: {AGAIN} --seed {seed} --trace FILE, twice")

@@ -4,11 +4,10 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from shlex import quote
 from time import monotonic
 from typing import Any
 
-from ringgossip._base.text import bytes_text, rate_text, seconds_text
+from ringgossip._base.text import bytes_text, quoted, rate_text, seconds_text
 from ringgossip.cli.output import emit, note, table
 from ringgossip.errors import UsageError
 from ringgossip.simulation.debugging import (
@@ -415,7 +414,7 @@ def run_many(
     seconds = monotonic() - began
     resume = f"{again} --seeds {batch.resume_at}..{seeds.stop - 1} --jobs {jobs}"
     if engine_name != "processes":
-        resume += f" --engine {engine_name}" + (f" --scheduler {quote(scheduler)}" if scheduler else "")
+        resume += f" --engine {engine_name}" + (f" --scheduler {quoted(scheduler)}" if scheduler else "")
     said: dict[str, Any] = batch.as_dict() | {"seconds": round(seconds, 2)}
     said["measures"] = _measures(batch)
     said["replay"] = [f"{again} --seed {each.seed}" for each in batch.failed]

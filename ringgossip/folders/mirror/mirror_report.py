@@ -9,10 +9,10 @@ Deleting a file does not by itself remove it from the cluster. There are three w
 To *offload* a file is to hand it to other nodes in order to delete it here, so its name stays listed.
 """
 
-import shlex
 from collections.abc import Iterator
 from typing import Final
 
+from ringgossip._base.text import command_for, quoted
 from ringgossip.config import ShareFolder
 from ringgossip.folders.mirror.absences import Absences
 from ringgossip.folders.mirror.replacing import Standing, Verdict
@@ -63,7 +63,7 @@ class MirrorReport:
         folder = self._share.folder
         for why, names in self._held.items():
             text = f"names deleted from {folder} stay in the cluster, because {why}: {_some(names)}"
-            fetch = f"`ringgossip wait {self._share.kind} {shlex.quote(names[0])}` fetches a copy"
+            fetch = f"`{command_for('wait', self._share.kind, names[0])}` fetches a copy"
             yield problem("mirror_holds_back", text, f"{fetch}; if you need none of them, {self._remedy()}")
         # The program has deleted some files from a folder that is sent as a unit, such as `checkpoint-5/`.
         # The remainder is not published, so other nodes keep the full version.
@@ -78,7 +78,7 @@ class MirrorReport:
         reused = [record for record in gone if record.life.last_offloaded and not record.life.offloaded]
         for record in reused[:_SHOWN]:
             text = f"{record.name} is gone from {folder}, but stays because an earlier version was offloaded"
-            remedy = f"`ringgossip withdraw {shlex.quote(record.key.text)}` ends both versions"
+            remedy = f"`ringgossip withdraw {quoted(record.key.text)}` ends both versions"
             yield problem("mirror_holds_back", text, remedy)
 
     def _not_followed(self) -> Iterator[Problem]:
@@ -88,7 +88,7 @@ class MirrorReport:
         followed = self._absences.deleted.keys() - self._absences.unseen
         if names := [record.name for record in self._absences.own_absent() if record.name not in followed]:
             text = f"names that this node has published stay although {folder} lacks them: {_some(names)}"
-            flag = f"--deliver {self._share.kind}={shlex.quote(str(folder))}"
+            flag = f"--deliver {quoted(self._share.kind)}={quoted(folder)}"
             remedy = (
                 f"after a restore they may be your newest, and `{flag}` brings whole saves back; otherwise "
                 f"`ringgossip pin` those that you need or have offloaded; for the rest, {self._remedy()}"
@@ -112,7 +112,7 @@ class MirrorReport:
             yield problem("deleted_pile_up", text, remedy)
 
     def _remedy(self) -> str:
-        return f"`ringgossip expire {shlex.quote(str(self._share.folder))}` deletes their last copies"
+        return f"`ringgossip expire {quoted(self._share.folder)}` deletes their last copies"
 
 
 def _some(names: list[str]) -> str:

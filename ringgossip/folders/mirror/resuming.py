@@ -15,12 +15,11 @@ is the signed description of one version of a file, and its *root* is the hash o
 """
 
 import re
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
-from ringgossip._base.text import names_text
+from ringgossip._base.text import names_text, quoted
 from ringgossip.content.chunks import hash_chunks
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.order import numbers, pattern_of
@@ -182,7 +181,7 @@ def _advice(step: Step, path_of: Callable[[Record], str]) -> str:
     """Return the advice for a partial step: the command with which the user declares it whole."""
     file = max(step.files, key=lambda file: (bool(path_of(file)), file.size))
     argv = ["ringgossip", "publish", file.kind, path_of(file) or file.name, "--name", file.name]
-    command = shlex.join([*argv, "--meta", f"{WHOLE_STEP}=true"])
+    command = quoted(*argv, "--meta", f"{WHOLE_STEP}=true")
     where = "" if path_of(file) else f" in the mirrored folder of {file.origin}"
     return (
         f"if it is whole as it is, run `{command}`{where}; if a machine of its job is lost, see "

@@ -5,12 +5,11 @@ mirror infers it from what earlier saves usually had, so it can be wrong. Trunca
 with them, are not reported here but among the skipped files.
 """
 
-import shlex
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
 
-from ringgossip._base.text import names_text
+from ringgossip._base.text import command_for, names_text, quoted
 from ringgossip.config import ShareFolder
 from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.saves import Saves
@@ -23,7 +22,7 @@ _MAX_NAMES: Final = 20
 def publish_command(share: ShareFolder, name: str) -> str:
     """Return the command that sends a file of a shared folder as it is."""
     path = str(share.folder.absolute() / name)
-    return shlex.join(["ringgossip", "publish", share.kind, path, "--name", share.name_of(name)])
+    return quoted("ringgossip", "publish", share.kind, path, "--name", share.name_of(name))
 
 
 def guesses(share: ShareFolder, saves: Saves) -> Iterator[Problem]:
@@ -35,13 +34,13 @@ def guesses(share: ShareFolder, saves: Saves) -> Iterator[Problem]:
     what = f"the last save in {share.folder}"
     # `lacking` counts the missing files by pattern, such as `rank#.pt`, and `shape` those that it has.
     if save.lacking and save.sent:
-        name = shlex.quote(next(iter(save.sent)))
+        name = next(iter(save.sent))
         how = "with fewer than" if any(pattern in save.shape for pattern in save.lacking) else "without"
         yield problem(
             "save_in_doubt",
             f"{what}, with {name}, was sent {how} its usual {names_text(sorted(save.lacking))}",
-            f"if it was interrupted, save again, or find the one before with `ringgossip versions "
-            f"{share.kind} {name}`; with --commits nothing is guessed",
+            f"if it was interrupted, save again, or find the one before with "
+            f"`{command_for('versions', share.kind, name)}`; with --commits nothing is guessed",
         )
     if saves.oversized:
         yield problem(

@@ -5,7 +5,6 @@ would prompt fails. The route costs a process on both sides and encrypts twice, 
 get us locked out. So it ranks after all routes but the relay, and has a cooldown after a failure.
 """
 
-import shlex
 import socket
 import subprocess
 from collections.abc import Callable, Sequence
@@ -14,6 +13,7 @@ from pathlib import Path
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.text import quoted
 from ringgossip.config.settings import SshHost
 from ringgossip.identity import PeerId
 from ringgossip.net.routes import MAX_COOLDOWN, RouteDown
@@ -49,7 +49,7 @@ def login_of(host: SshHost) -> list[str]:
 
 def command_of(host: SshHost, data: Path) -> list[str]:
     """Return the full command; our own `data` folder is the default for the remote one."""
-    there = f"{host.command} link --data {shlex.quote(str(host.data or data))}"
+    there = f"{host.command} link --data {quoted(host.data or data)}"
     return [*login_of(host), "--", host.host or host.node, there]
 
 

@@ -4,7 +4,6 @@ import contextlib
 import math
 import os
 import select
-import shlex
 import signal
 import subprocess
 from collections.abc import Callable, Container
@@ -16,6 +15,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.text import quoted
 from ringgossip.config import DeliverRule
 from ringgossip.content.order import Position, position_at
 from ringgossip.content.record import ArtifactKey
@@ -90,7 +90,7 @@ class Commands:
     def _note(self, rule: DeliverRule, path: Path, problem: str) -> None:
         self._failures.pop(rule, None)
         if problem:
-            self._failures[rule] = f"`{shlex.join(rule.run)}` for {path} {problem}"
+            self._failures[rule] = f"`{quoted(*rule.run)}` for {path} {problem}"
             log.warning("%s", self._failures[rule])
 
 

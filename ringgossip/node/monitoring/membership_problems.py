@@ -1,6 +1,6 @@
 """Describe the membership problems that `status`, `top` and `doctor` report, each with its remedy."""
 
-from ringgossip._base.text import utc_text
+from ringgossip._base.text import quoted, utc_text
 from ringgossip.identity import Address
 from ringgossip.identity.authority import DAY, EARLIER
 from ringgossip.identity.certificate import NodeCertificate
@@ -36,7 +36,7 @@ def token_ends(token: str, end: int, wall: float) -> Problem:
     state = f"ends at {utc_text(end)}, and its nodes will be cut off"
     if wall > end:
         state = f"ended at {utc_text(end)}, and its nodes are cut off"
-    extend = f"`ringgossip extend {token} --expires 30d`"
+    extend = f"`ringgossip extend {quoted(token)} --expires 30d`"
     remedy = f"run {extend} on the authority's machine, or see `ringgossip help recovery`"
     found = problem("token_ends", f"{token} {state}", remedy, about=token)
     return found._replace(severity=WARNING) if end - wall > TOKEN_WARNING else found

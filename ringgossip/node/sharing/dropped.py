@@ -10,7 +10,6 @@ a dropped folder without games counts only with the files that were written afte
 
 import json
 import os
-import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -23,7 +22,7 @@ import trio
 from ringgossip._base.clock import wall_time
 from ringgossip._base.locations import FolderFlag, last_command, last_folder_flags
 from ringgossip._base.log import log
-from ringgossip._base.text import names_text
+from ringgossip._base.text import names_text, quoted
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.errors import UsageError
@@ -64,7 +63,7 @@ class DroppedFolders:
             _store(config.data, [*config.share, *self._shares], self._shares)
             self._restart = "restart the peer with that folder in --share or --mirror"
         elif flags:
-            self._restart = f"restart the peer with `{shlex.join(last_command(config.data))}`"
+            self._restart = f"restart the peer with `{quoted(*last_command(config.data))}`"
             self._deliveries = [flag for flag in flags if flag.key == "deliver"]
         for share in self._shares:
             if not self._may_be_finished(share):

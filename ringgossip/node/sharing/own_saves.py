@@ -5,13 +5,13 @@ or the program may have deleted the last good checkpoint to make room for it.
 """
 
 import os
-import shlex
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import trio
 
+from ringgossip._base.text import command_for
 from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.record import Record
 from ringgossip.content.steps import numbered_folders
@@ -70,7 +70,7 @@ class OwnSaves:
             if why and path == folder.share.folder / record.name:
                 raise OperationFailed(
                     f"{path} is no longer version {record.sequence}: {why}. To get that version back, move "
-                    f"this one away, and run `ringgossip wait models {shlex.quote(record.name)} --delivered`"
+                    f"this one away, and run `{command_for('wait', 'models', record.name, '--delivered')}`"
                 )
 
 

@@ -6,7 +6,6 @@ Only options of rsync 3.1 are used. No filter decides what is downloaded: the ca
 import calendar
 import os
 import re
-import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from ringgossip._base.text import quoted
 from ringgossip.config.settings import SshHost
 from ringgossip.errors import OperationFailed
 from ringgossip.net.routes.ssh import complaint, login_of
@@ -141,4 +141,4 @@ class Rsync:
             options.append("--blocking-io")  # for `cat`
         if prelude:
             options.append(f"--rsync-path={prelude}rsync")
-        return ["rsync", *options, "--rsh", shlex.join(login)]
+        return ["rsync", *options, "--rsh", quoted(*login)]

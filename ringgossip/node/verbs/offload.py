@@ -1,13 +1,13 @@
 """`offload`: publish a file's final state, have non-ephemeral nodes verify their copies, then delete it."""
 
 import os
-import shlex
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
 
+from ringgossip._base.text import quoted
 from ringgossip.content.record import NO_LIFE, ArtifactKey
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.folders.sharing.reading import Reading
@@ -103,11 +103,10 @@ def _source_and_name(engine: Engine, kind: str, original: Original) -> tuple[Pat
 
 def _remedy(path: Path, publish_arguments: list[str]) -> str:
     """Return how to free the space of a file whose writer cannot be ruled out. Blocks."""
-    by_hand = f"run `ringgossip publish {shlex.join(publish_arguments)}` and delete it yourself"
+    by_hand = f"run `ringgossip publish {quoted(*publish_arguments)}` and delete it yourself"
     if not os.access(path.parent, os.W_OK):
         return by_hand  # We could not delete the file even as its owner.
-    quoted = shlex.quote(str(path))
-    take_over = f"chown -R {os.geteuid()} {quoted} && chmod -R go-w {quoted}"
+    take_over = f"chown -R {os.geteuid():d} {quoted(path)} && chmod -R go-w {quoted(path)}"
     return f"run `{take_over}` as root and offload it again, or {by_hand}"
 
 

@@ -12,11 +12,11 @@ not know what it has lost. So the saves of a name between two starts form a *run
 holders keep the last version of the latest runs for a week, without a warning.
 """
 
-import shlex
 from dataclasses import replace
 from itertools import groupby, pairwise
 from typing import Final
 
+from ringgossip._base.text import rollback_command
 from ringgossip.content.parts import is_for_people
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
@@ -87,11 +87,11 @@ def warning(record: Record, wall: float) -> Problem | None:
     life = record.life
     if not life.went_back_from or 1000 * wall >= life.went_back_at + _DAY:
         return None
-    command = f"rollback {record.kind} {shlex.quote(record.name)} --to {life.went_back_from}"
+    command = rollback_command(*record.key, life.went_back_from)
     return problem(
         "model_went_back",
         f"version {life.went_back_from} of {record.key.text} was replaced by an older file, or by one that "
         "was saved without it, as after a restore",
-        f"if that was a mistake, run `ringgossip {command} --origin {record.origin}`; "
+        f"if that was a mistake, run `{command}`; "
         "nodes that had that version keep it for a week, if they have room",
     )

@@ -5,11 +5,10 @@ good weights leaves that beside them. But a later file may as well be an indepen
 which it is. So the rollback names such files, and the user decides.
 """
 
-import shlex
 from posixpath import commonpath, dirname
 from typing import Final
 
-from ringgossip._base.text import rollback_command
+from ringgossip._base.text import quoted, rollback_command
 from ringgossip.content.order import is_mirrored
 from ringgossip.content.record import Record
 from ringgossip.content.saves import is_committed, members_of
@@ -57,7 +56,9 @@ def warnings_of(m: Machines, save: list[Record], later: list[Record], deadline: 
         ended = [version for version in history if version.key.name == record.name]
         lines.append(_warning(record, versions.merged(kind, announced, ended), saved_at))
     if more := len(later[_MAX_NAMED:]):
-        lines.append(f"{more:,} more files stay as later saves left them: see `ringgossip artifacts {kind}`")
+        lines.append(
+            f"{more:,} more files stay as later saves left them: see `ringgossip artifacts {quoted(kind)}`"
+        )
     return list(filter(None, lines))
 
 
@@ -84,7 +85,7 @@ def _warning(record: Record, known: list[KeptVersion], saved_at: int) -> str:
 
 def _how_to_remove(record: Record) -> str:
     if is_rollback(record) or not (is_committed(record) or is_mirrored(record) or record.life.partners):
-        command = f"ringgossip withdraw {shlex.quote(record.key.text)}"
+        command = f"ringgossip withdraw {quoted(record.key.text)}"
         return f"run `{command}` on {record.origin}, which ends its history, and delete the readers' copies"
     delete = f"delete it from the mirror DIR on {record.origin}"
     if is_committed(record):

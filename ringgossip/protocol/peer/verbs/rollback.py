@@ -1,9 +1,8 @@
 """`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version."""
 
-import shlex
 from itertools import chain
 
-from ringgossip._base.text import names_text
+from ringgossip._base.text import command_for, names_text
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.saves import SavedFile, members_of, pack_save, writing_order
@@ -31,10 +30,10 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
         yield from first_exchange(m, slot, deadline)
     if KINDS[kind].has_games or (KINDS[kind].live and m.choice.listed(slot)):
         source = "the live database" if KINDS[kind].has_games else "the file that has this name now"
-        origin = f" --origin {slot.origin}" if slot.origin else ""
+        origin = ["--origin", slot.origin] if slot.origin else []
         raise UsageError(
             f"{kind} cannot be rolled back, because the next snapshot of {source} would undo "
-            f"it: get the file with `ringgossip wait {kind} {shlex.quote(name)} --version {sequence}{origin}`"
+            f"it: get the file with `{command_for('wait', kind, name, '--version', sequence, *origin)}`"
         )
     targets = []
     for file in _ended_files_in(m, slot) or [slot]:  # Find all before any is published.

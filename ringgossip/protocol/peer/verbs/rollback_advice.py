@@ -4,9 +4,7 @@ Users copy names and numbers from `artifacts`, which shows a name with its kind 
 as one folder or as single files, and for a deleted name the number of its end.
 """
 
-import shlex
-
-from ringgossip._base.text import rollback_command
+from ringgossip._base.text import command_for, rollback_command
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Slot
@@ -44,7 +42,7 @@ def _other_name(m: Machines, slot: Slot, sequence: int) -> str:
             f"give the name without its kind and author: `{rollback_command(kind, origin, rest, sequence)}`"
         )
     if m.choice.records(slot._replace(origin="")):
-        command = f"ringgossip versions {kind} {shlex.quote(name)}"
+        command = command_for("versions", kind, name)
         return f"{slot.origin} has not published it; `{command}` names its authors"
     for folder in (name[: at + 1] for at, character in enumerate(name) if character == "/"):
         if m.choice.records(slot._replace(name=folder)):
@@ -55,10 +53,10 @@ def _other_name(m: Machines, slot: Slot, sequence: int) -> str:
         record for record in m.catalog.listed(kind) if record.name.startswith(below) and not is_bundle(record)
     ]
     if files:
-        largest = shlex.quote(max(files, key=lambda record: record.size).name)
+        largest = max(files, key=lambda record: record.size).name
         return (
-            f"each file of that folder has its own versions: choose one from `ringgossip versions {kind} "
-            f"{largest}`, and roll that file back with --save"
+            f"each file of that folder has its own versions: choose one from "
+            f"`{command_for('versions', kind, largest)}`, and roll that file back with --save"
         )
     kinds = [other for other in KINDS if other in m.catalog.kinds and m.catalog.named(other, name)]
     return f"it is of the kind {kinds[0]}" if kinds else ""
