@@ -19,6 +19,9 @@ agree. `unlisted` depends only on the records, their certificates and the author
 are replicated with the certificates. The one exception is expiry by age, which depends on `expired_until`,
 advanced by each peer's own clock.
 
+A record beyond its signer's rights must not affect any other artifact. So it enters no index (`_reindex`).
+Only a query for its own key, the digests and `with_archived` find it.
+
 Unlisted records accumulate, so most of them move to the archive (`content/archive.py`). Queries about one
 artifact or name still find them, and the digests still cover them. Only `records` leaves them out.
 
@@ -31,7 +34,7 @@ import heapq
 from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Final
 
 from ringgossip._base.compat import StrEnum
@@ -131,6 +134,7 @@ class Catalog:
         self._records: dict[str, dict[bytes, Record]] = {kind: {} for kind in self.kinds}
         # Usually one record per name; a tuple if several origins use the name.
         self._names: dict[str, dict[str, Record | tuple[Record, ...]]] = {kind: {} for kind in self.kinds}
+        self._beyond_rights: dict[bytes, Record] = {}  # those of `_records` that are in no index
         self._proofs: dict[bytes, Record] = {}
         self._counts: dict[str, int] = {}
         self._keys_of: dict[str, set[bytes]] = {}  # only for origins that `keys_of` was called with
@@ -155,6 +159,11 @@ class Catalog:
         self.ended = certificates.ended
         self.retired = certificates.retired
         self.retired_certificates = certificates.retired_certificates
+
+    def is_enrolled(self, peer: PeerId) -> bool:
+        """Return whether a node is known, and has not joined with a token."""
+        certificate = self._certificates.get(peer)
+        return certificate is not None and certificate.grant is None
 
     def share_certificates(self, other: "Catalog") -> None:
         """Copy another catalog's certificates, for simulations that start with a formed cluster."""
@@ -206,13 +215,18 @@ class Catalog:
         return self._proofs.get(key.hash)
 
     def records(self, kind: str | None = None) -> Iterator[Record]:
-        """Yield the records that are not archived, in arrival order. Do not call `admit` meanwhile."""
+        """Yield the permitted records that are not archived, in arrival order. Do not `admit` meanwhile."""
         for one in self.kinds if kind is None else (kind,):
-            yield from self._records.get(one, {}).values()
+            records = self._records.get(one, {})
+            if self._beyond_rights:
+                yield from (records[key_hash] for key_hash in records if key_hash not in self._beyond_rights)
+            else:
+                yield from records.values()
 
     def with_archived(self, kind: str | None = None, origin: str | None = None) -> Iterator[Record]:
-        """Like `records`, and then read the archived ones. Slow: only for a caller that asks for them."""
-        yield from (record for record in self.records(kind) if origin in (None, record.origin))
+        """Yield every record, and read the archived ones. Slow: only for a caller that asks for them."""
+        in_memory = chain(self.records(kind), self._beyond_rights.values())
+        yield from (one for one in in_memory if kind in (None, one.kind) and origin in (None, one.origin))
         selected = self.archive.select(lambda one: kind in (None, one.kind) and origin in (None, one.origin))
         yield from filter(None, map(self._read, selected))
 
@@ -227,7 +241,8 @@ class Catalog:
         return self._keys_of[origin]
 
     def _scan_keys(self, origin: str) -> Iterator[bytes]:
-        yield from (one.key.hash for one in self.records() if one.origin == origin)
+        for records in self._records.values():
+            yield from (key_hash for key_hash, record in records.items() if record.origin == origin)
         yield from (one.key_hash for one in self.archive.select(lambda group: group.origin == origin))
 
     def unlisted(self, record: Record) -> Unlisted:
@@ -241,6 +256,10 @@ class Catalog:
         return (
             self._own_end(record) if record.withdrawn or record.expires_at or record.series else Unlisted.NO
         )
+
+    def is_permitted(self, record: Record) -> bool:
+        """Return whether an admitted record is within its signer's rights."""
+        return allows(self._certificates[record.signer].may, record.kind, record.name)
 
     def _own_end(self, record: Record) -> Unlisted:
         """Return whether a record has expired or is withdrawn, ignoring the signer's status."""
@@ -393,8 +412,7 @@ class Catalog:
         stamps = (
             one.stamp
             for one in self._named(kind, name)
-            if self.unlisted(one) in (Unlisted.NO, Unlisted.WITHDRAWN, Unlisted.EXPIRED)
-            and not self._certificates.is_retired(one.signer)
+            if self.unlisted(one) is not Unlisted.RETIRED and not self._certificates.is_retired(one.signer)
         )
         archived = (
             one.stamp
@@ -412,12 +430,7 @@ class Catalog:
         held = self.get(key)
         highest = 0 if held is None else held.sequence
         if not KINDS[key.kind].live:
-            permitted = (
-                one
-                for one in self._named(key.kind, key.name)
-                if self.unlisted(one) is not Unlisted.NOT_PERMITTED
-            )
-            others = [one.sequence for one in permitted]
+            others = [one.sequence for one in self.namesakes(key.kind, key.name)]
             others += [one.sequence for one in self.archive.named(key.kind, key.name)]
             highest = max([highest, *(other for other in others if other <= _MAX_SHARED_SEQUENCE)])
         return min(highest + 1, MAX_SEQUENCE)
@@ -587,63 +600,53 @@ class Catalog:
         else:
             self._counts[origin] = count + 1
         self._link(key_hash, record)
-        self.cutoffs.replace(None, record)
         if origin in self._keys_of:
             self._keys_of[origin].add(key_hash)
         self._sets.changing(self.set_of(record)).insert(key_hash, record.hash)
         return Admission(Outcome.NEW, displaced=displaced, crowded=displaced is not None)
 
-    def _reindex(self, kind: str, old: Record | None, new: Record | None) -> None:
+    def _reindex(self, key_hash: bytes, old: Record | None, new: Record | None) -> None:
+        """Put `new` in the place of `old` in every index. A record beyond its rights counts as none."""
+        if self._beyond_rights.pop(key_hash, None):
+            old = None
+        if new is not None and not self.is_permitted(new):
+            self._beyond_rights[key_hash], new = new, None
+        if (changed := new or old) is None:
+            return
+        kind, name = changed.kind, changed.name
+        self.cutoffs.replace(old, new)
         self.steps.replace(old, new)
         if kind in self._roots:
             self._roots[kind].replace(old, new)
+        by_origin: dict[str, Record | None] = {one.origin: one for one in self.namesakes(kind, name)}
+        by_origin[changed.origin] = new
+        if named := tuple(filter(None, by_origin.values())):
+            self._names[kind][name] = named if len(named) > 1 else named[0]
+        else:
+            del self._names[kind][name]
 
     def _link(self, key_hash: bytes, record: Record) -> None:
-        kind = record.kind
-        self._records[kind][key_hash] = record
-        self._reindex(kind, None, record)
-        held = self._names[kind].get(record.name)
-        if held is None:
-            self._names[kind][record.name] = record
-        else:
-            self._names[kind][record.name] = (*(held if isinstance(held, tuple) else (held,)), record)
+        self._records[record.kind][key_hash] = record
+        self._reindex(key_hash, None, record)
 
     def _replace(self, key_hash: bytes, held: Record, record: Record) -> None:
-        kind, name = record.kind, record.name
-        self._records[kind][key_hash] = record
-        self.cutoffs.replace(held, record)
-        self._reindex(kind, held, record)
+        self._records[record.kind][key_hash] = record
+        self._reindex(key_hash, held, record)
         before, after = self.set_of(held), self.set_of(record)
         if before != after:
             self._sets.changing(before).remove(key_hash)
         self._sets.changing(after).insert(key_hash, record.hash)
-        named = self._names[kind][name]
-        self._names[kind][name] = (
-            tuple(record if one.origin == held.origin else one for one in named)
-            if isinstance(named, tuple)
-            else record
-        )
 
     def _remove(self, key_hash: bytes, record: Record) -> None:
         self._unlink(key_hash, record)
-        self.cutoffs.replace(record, None)
         if record.origin in self._keys_of:
             self._keys_of[record.origin].remove(key_hash)
         self._sets.changing(self.set_of(record)).remove(key_hash)
         self._proofs.pop(key_hash, None)
 
     def _unlink(self, key_hash: bytes, record: Record) -> None:
-        kind, name = record.kind, record.name
-        del self._records[kind][key_hash]
-        self._reindex(kind, record, None)
-        named = self._names[kind][name]
-        others = (
-            tuple(one for one in named if one.origin != record.origin) if isinstance(named, tuple) else ()
-        )
-        if not others:
-            del self._names[kind][name]
-        else:
-            self._names[kind][name] = others if len(others) > 1 else others[0]
+        del self._records[record.kind][key_hash]
+        self._reindex(key_hash, record, None)
 
     def _largest_keys(self, origin: str) -> list[bytes]:
         """Return a max-heap of the origin's key hashes, built when the origin first reaches its limit."""

@@ -59,7 +59,7 @@ class Member:
         return (
             catalog.root,
             [catalog.digest(set_).whole_root for set_ in (*SETS, *JOINED.values())],
-            sorted(record.packed for record in catalog.records()),
+            sorted(record.packed for record in catalog.with_archived()),
             sorted(certificate.der for certificate in catalog.certificates()),
             [(catalog.get(key), catalog.proof(key), catalog.sequence_after(key)) for key in keys],
             [(catalog.named(key.kind, key.name), catalog.conflict(key.kind, key.name)) for key in keys],
@@ -142,7 +142,7 @@ def test_catalogs_converge_by_exchanging_their_contents(
                 one.offer(item)
         for giver in [*members, *members]:
             for taker in members:
-                for item in [*giver.catalog.certificates(), *giver.catalog.records()]:
+                for item in [*giver.catalog.certificates(), *giver.catalog.with_archived()]:
                     taker.offer(item)
         assert len({one.catalog.root for one in members}) == 1
         for key in keys:

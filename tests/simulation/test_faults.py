@@ -582,7 +582,7 @@ def test_false_authors_records_are_unlisted_without_its_rights(stolen: bool) -> 
     core = world.nodes[1].core
     assert core is not None
     catalog = core.machines.catalog
-    [false] = [record for record in catalog.records() if record.sequence == MAX_SEQUENCE]
+    [false] = [record for record in catalog.with_archived() if record.sequence == MAX_SEQUENCE]
     expected = ("peer-0", "") if stolen else ("peer-2", "not_permitted")
     assert (false.origin, catalog.unlisted(false)) == expected
     assert bool(told(world, 1, ArtifactNotPermitted)) is not stolen

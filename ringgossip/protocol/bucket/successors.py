@@ -224,7 +224,9 @@ class Successors:
             self._changes_left = len(self._index) + _SLACK
         records = filter(None, map(self._catalog.in_memory, _distinct(reversed(self._index.get(label, ())))))
         wanted = (record for record in records if with_ends or not record.withdrawn)
-        return (record for record in wanted if label in _labels(record))
+        return (
+            record for record in wanted if label in _labels(record) and self._catalog.is_permitted(record)
+        )
 
 
 def _distinct(key_hashes: Iterable[bytes]) -> Iterator[bytes]:

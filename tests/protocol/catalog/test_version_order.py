@@ -8,7 +8,7 @@ import pytest
 from artifacts import CLUSTER, Origin, manifest_of
 from cores import context_of
 
-from ringgossip.content.catalog import Catalog, Unlisted
+from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Life, Record
 from ringgossip.protocol.catalog.authorship import ALONE, Authorship
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published
@@ -78,8 +78,8 @@ def test_sequence_continues_above_other_authors(kind: str, theirs: int, ours: in
 
 def test_sequence_ignores_a_record_that_is_not_permitted(monkeypatch: pytest.MonkeyPatch) -> None:
     author = Author()
+    monkeypatch.setattr(author.catalog, "is_permitted", lambda record: record.origin != "bob")
     author.bob_publishes(sequence=7)
-    monkeypatch.setattr(author.catalog, "unlisted", lambda record: Unlisted.NOT_PERMITTED)
     assert author.publish().sequence == 1
 
 
