@@ -98,7 +98,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.Holding], on_copies.holding_received, TRANSFERS),
     **_message([wire.HoldingsDigest], on_copies.holdings_received, MEMBERSHIP),
     **_message([wire.HoldingsWanted, wire.HoldingsList], on_copies.holdings_received),
-    **_message([wire.AbsentHolder], lambda m, x, peer, _, now: m.awaiting.reported(x, now)),
+    **_message([wire.AbsentHolder], lambda m, x, peer, _, now: m.awaiting.reported(x, peer, now)),
     **_message([wire.Relayed], on_copies.relayed),
     **_message([wire.PledgeWanted], lambda m, x, peer, _, now: m.retention.receive(x, peer, now)),
     **_message([wire.Pledged], on_copies.pledged),

@@ -15,11 +15,13 @@ back (`_may_return`).
 
 A node that starts during an absence has never heard which artifacts the absent member holds, and would copy
 them. So each other holder sends the new node an `AbsentHolder` message, which lists the artifacts that the
-sender and the absent member both hold.
+sender and the absent member both hold. Such an absence began before the new node had its first link, so
+no report makes it wait for longer than `repair_after_seconds` from then.
 
 Waiting only delays the choice of a new holder. Receipts, drains and removals never consult this module.
 """
 
+from collections import Counter
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
@@ -37,6 +39,9 @@ from ringgossip.protocol.membership.node_metadata import AWAITS, DRAINED
 from ringgossip.wire.messages import ABSENT_KEY_BYTES, MAX_ABSENT_KEYS, AbsentHolder
 
 # Beyond these limits reports are ignored, which at worst costs a needless copy.
+_MAX_CHARGE: Final = 50_000  # keys from one sender
+_MIN_CHARGE: Final = 800  # for a report with any news, because it causes a pass over the catalog
+# One token admits many senders, so token nodes are also heard only up to these totals.
 _MAX_REPORTED_MEMBERS: Final = 256
 _MAX_REPORTED_KEYS: Final = 200_000
 
@@ -53,6 +58,7 @@ class _Absence:
     since: float
     # The `_short_key` of each artifact that the absent member holds, according to other members.
     reported: set[bytes] = field(default_factory=set)
+    charges: Counter[PeerId] = field(default_factory=Counter)  # by sender, toward `_MAX_CHARGE`
 
 
 class Awaiting:
@@ -64,6 +70,7 @@ class Awaiting:
         self._rules = context.rules
         self._replica_map = context.replica_map
         self._absences: dict[PeerId, _Absence] = {}
+        self._first_link_at = NEVER
         self._delayed = Survey[tuple[int, list[PeerId]]]()  # caches the result of `_count_delayed`
         self._lag = _AllowedLag(context.settings.routine.spread_within, context.started_at)
 
@@ -123,7 +130,9 @@ class Awaiting:
         if member is not None and (member.facts.ephemeral or DRAINED in member.facts.abilities):
             return False
         certificate = self._context.catalog.certificate(peer)
-        return certificate is None or self._context.catalog.ended(certificate) is None
+        if certificate is None:
+            return member is not None  # A report may arrive before the certificate, or name no node at all.
+        return self._context.catalog.ended(certificate) is None
 
     def _until(self, peer: PeerId) -> float:
         """Return when we stop waiting for an absent member."""
@@ -197,6 +206,7 @@ class Awaiting:
 
     def greeted(self, peer: PeerId, now: float) -> Out:
         """Report the absences to a newly linked peer."""
+        self._first_link_at = min(self._first_link_at, now)
         return self._report(filter(self._may_return, self._absences), [peer], now)
 
     def _report(self, absent: Iterable[PeerId], recipients: Iterable[PeerId], now: float) -> Out:
@@ -228,23 +238,30 @@ class Awaiting:
         common.sort(key=lambda record: -record.size)
         return [_short_key(record.key.hash) for record in common[:MAX_ABSENT_KEYS]]
 
-    def reported(self, report: AbsentHolder, now: float) -> Out:
+    def reported(self, report: AbsentHolder, sender: PeerId, now: float) -> Out:
         """Record another holder's report of an absence, unless we already know that member's holdings."""
         peer = PeerId(report.peer)
-        if self._replica_map.knows_holdings(peer) or self._is_full(peer):
+        if self._replica_map.knows_holdings(peer) or self._is_full(peer, sender):
             return []
-        if report.seconds >= self._rules.settings.repair_after_seconds:
+        is_about_to_go = peer in self._membership.alive()  # The sender has noticed it before us.
+        since = now if is_about_to_go else min(now - report.seconds, self._first_link_at)
+        absence = self._absences.get(peer) or _Absence(since)
+        if now >= absence.since + self._rules.settings.repair_after_seconds:
             return []
-        absence = self._absences.setdefault(peer, _Absence(now - report.seconds))
         starts = range(0, len(report.keys), ABSENT_KEY_BYTES)
-        keys = {report.keys[start : start + ABSENT_KEY_BYTES] for start in starts}
-        if not keys <= absence.reported:
-            absence.reported |= keys
+        if news := {report.keys[start : start + ABSENT_KEY_BYTES] for start in starts} - absence.reported:
+            self._absences[peer] = absence
+            absence.reported |= news
+            absence.charges[sender] += max(len(news), _MIN_CHARGE)
             self._rules.rescan(now)
         return []
 
-    def _is_full(self, peer: PeerId) -> bool:
-        """Return whether a report about this peer must be ignored, to bound our memory."""
+    def _is_full(self, peer: PeerId, sender: PeerId) -> bool:
+        """Return whether a sender's report about this peer must be ignored, to bound our memory and work."""
+        if sum(absence.charges[sender] for absence in self._absences.values()) >= _MAX_CHARGE:
+            return True
+        if self._context.catalog.is_enrolled(sender):
+            return False
         if peer not in self._absences and len(self._absences) >= _MAX_REPORTED_MEMBERS:
             return True
         return sum(len(absence.reported) for absence in self._absences.values()) >= _MAX_REPORTED_KEYS

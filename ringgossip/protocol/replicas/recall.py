@@ -16,12 +16,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
-from ringgossip.protocol.links.rate_limits import TokenBucket
+from ringgossip.protocol.links.rate_limits import PeerQuota
 from ringgossip.protocol.membership.node_metadata import HISTORY
 from ringgossip.protocol.replicas.trash import MAX_FILES, Trash
 from ringgossip.wire.messages import MAX_HISTORY_ROWS, HistoryList, HistoryRow, HistoryWanted
@@ -29,7 +29,10 @@ from ringgossip.wire.messages import MAX_HISTORY_ROWS, HistoryList, HistoryRow, 
 # Versions recalled for a time. One is too few: sidecars and shards are published shortly before or after it.
 _NEAREST: Final = 4
 _MAX_ROWS: Final = 10 * MAX_FILES  # in one survey
-_ROWS_PER_SECOND: Final = 2 * MAX_FILES  # that we send; a member that queries nonstop gets a tenth of a core
+_ROWS_PER_SECOND: Final = MAX_FILES // 2  # for each member; one that queries nonstop gets 2.5 % of a core
+_SCANNED_PER_ROW: Final = 20  # Skipping this many versions costs as much as sending one row.
+_TOKEN_SHARES: Final = 4  # One token admits many nodes, so all token nodes together count as this many.
+_TOKEN_NODES: Final = PeerId(b"")
 
 
 class Row(NamedTuple):
@@ -76,7 +79,8 @@ class Recall:
         self._trash = trash
         self._surveys: dict[int, Survey] = {}
         self._request = 0
-        self._allowance = TokenBucket(_ROWS_PER_SECOND, context.started_at, burst_seconds=5.0)
+        self._quota = PeerQuota(_ROWS_PER_SECOND, _MAX_ROWS)
+        self._token_quota = PeerQuota(_TOKEN_SHARES * _ROWS_PER_SECOND, _TOKEN_SHARES * _MAX_ROWS)
 
     # --- querying ---------------------------------------------------------------------------------
 
@@ -112,14 +116,19 @@ class Recall:
     # --- answering --------------------------------------------------------------------------------
 
     def answer(self, query: HistoryWanted, sender: PeerId, now: float) -> Out:
-        """Return the messages that answer a member's query; none while we are over our rate limit.
+        """Return the messages that answer a member's query; none while it is over its rate limit.
 
         Recalled versions are announced first. So when the answer arrives, the member knows that we hold them.
         """
-        if not self._allowance.may_take(now):
+        quotas = {sender: self._quota}
+        if not self._catalog.is_enrolled(sender):
+            quotas[_TOKEN_NODES] = self._token_quota
+        if not all(quota.has(account, now) for account, quota in quotas.items()):
             return []
         rows = self._rows(query)
-        self._allowance.take(len(rows) + 1, now)
+        scanned = len(self._in_trash(query)) if query.name else self._context.inventory.count() + MAX_FILES
+        for account, quota in quotas.items():
+            quota.spend(account, 1 + len(rows) + scanned / _SCANNED_PER_ROW, now)
         # Even without rows there is one part, since the requester waits for a part that is marked as last.
         parts = [
             rows[start : start + MAX_HISTORY_ROWS] for start in range(0, len(rows) or 1, MAX_HISTORY_ROWS)
@@ -148,22 +157,22 @@ class Recall:
         """Return the versions in our trash that match a query's kind, name and origin."""
         if not query.name:
             return [record for record in self._trash.records() if _matches(query, record)]
+        return [record for key in self._keys(query) for record in self._trash.records(key)]
+
+    def _keys(self, query: HistoryWanted) -> list[ArtifactKey]:
+        """Return the artifacts that a query with a name covers."""
         wanted = query.name.decode(errors="replace")
         names = (wanted, f"{wanted}/") if query.kind in self._catalog.kinds else ()
         named = (newest for name in names for newest in self._catalog.named(query.kind, name))
-        return [
-            record
-            for newest in named
-            if _matches(query, newest)
-            for record in self._trash.records(newest.key)
-        ]
+        return [newest.key for newest in named if _matches(query, newest)]
 
     def _claimed(self, query: HistoryWanted) -> Iterator[Record]:
         """Yield the matching versions that were overwritten or deleted, but that we keep outside the trash.
 
         Such a version has a *claim*: a reason to keep it, such as a pin or a lease.
         """
-        for record in self._context.inventory.versions():
+        of_name = (record for key in self._keys(query) for record in self._versions.claims(key))
+        for record in of_name if query.name else self._context.inventory.versions():
             if not _matches(query, record) or not self._versions.claims_on(record):
                 continue
             is_outdated = self._versions.visible(record.key) != record  # It is not our newest copy.
@@ -177,12 +186,15 @@ class Recall:
     def _recall(self, query: HistoryWanted, requester: PeerId, now: float) -> Out:
         """Lease the requested versions from our trash, and announce them, at once to the requester.
 
-        A query by time gets the `_NEAREST` versions to that time. A query that only lists gets none.
+        A query by time gets the `_NEAREST` versions to that time. A query that only lists gets none, and
+        neither does a member that may not read them.
         """
         is_recall = query.name and (query.sequence or query.near)
         if not is_recall:
             return []
-        records = self._in_trash(query)
+        refusal = self._context.rules.read_refusal
+        is_local = requester == self._context.me
+        records = [record for record in self._in_trash(query) if is_local or not refusal(requester, record)]
         if query.sequence:
             records = [record for record in records if record.sequence == query.sequence]
         else:
@@ -192,7 +204,8 @@ class Recall:
         for record in records:
             self._versions.recall(record, now)
             out += self._context.replica_map.held(record, [requester], now)
-        return out
+        # Another member may have recalled the version a moment ago, and its announcement is still queued.
+        return out if is_local else out + self._context.replica_map.catch_up(requester)
 
 
 def _matches(query: HistoryWanted, record: Record) -> bool:

@@ -206,6 +206,14 @@ class ReplicaMap:
         parts = parts_of(list(self._deferred.pop(peer, ())))
         return [Send(peer, self._update_message(part, last=False), LINK) for part in parts]
 
+    def catch_up(self, peer: PeerId) -> Out:
+        """Send a linked peer all changes of which it has not heard yet."""
+        unheard = [entry for entry, notified in self._news.items() if peer not in notified]
+        for entry in unheard:
+            self._news[entry].append(peer)
+        news = [Send(peer, self._update_message(part, last=False), LINK) for part in parts_of(unheard)]
+        return [*self.send_deferred(peer), *news]
+
     def send_all_deferred(self) -> Out:
         """Send all deferred announcements: a member has gone, and peers are about to recount copies."""
         return [send for peer in list(self._deferred) for send in self.send_deferred(peer)]

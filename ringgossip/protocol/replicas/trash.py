@@ -30,6 +30,7 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import members_of
 from ringgossip.events import ArtifactEvicted
+from ringgossip.identity.certificate import allows_kind
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
@@ -70,7 +71,7 @@ class Trash:
         self._ungrouped: dict[Record, None] = {}  # new in the trash, and not yet joined with their saves
         # These two are about overwritten or deleted versions that a claim still keeps out of the trash.
         self._ended_at: dict[Record, int] = {}  # see `ended_at`
-        self._too_large: dict[Record, None] = {}  # to be refused, because their save exceeds the budget
+        self._refused: dict[Record, None] = {}  # Their save exceeds the budget, or was deleted meanwhile.
         self.size = 0
         self._size_at_reading = 0  # `size` when `_disk` was measured
         self._due = NEVER
@@ -134,7 +135,7 @@ class Trash:
         stays anyway, as a later version or under a new name, is not taken.
         """
         newest = self._catalog.get(record.key)
-        if newest is None or self._versions.is_ours(record) or record in self._too_large:
+        if newest is None or self._versions.is_ours(record) or record in self._refused:
             return False
         if (
             record.size > self.budget()
@@ -183,7 +184,7 @@ class Trash:
     def forget(self, record: Record) -> Out:
         """Take a version out of the trash, but delete nothing: its file is gone, or in use again."""
         self._ended_at.pop(record, None)
-        self._too_large.pop(record, None)
+        self._refused.pop(record, None)
         save = self._save_of.pop(record, None)
         if save is None:
             return []
@@ -264,19 +265,22 @@ class Trash:
     def delete(self, records: Iterable[Record], reason: str) -> Out:
         """Delete versions from the trash.
 
-        A recalled version keeps its file until its lease ends. `takes` then decides about it again.
+        A recalled version keeps its file until its lease ends. It does not return to the trash then, or a
+        member could keep it for ever by recalling it again.
         """
         out: Out = []
         for record in records:
             if not self._context.inventory.holds(record):
                 out += [Evict(record), Tell(ArtifactEvicted(record.key.text, record.sequence, reason, ()))]
             out += self.forget(record)
+            if self._context.inventory.holds(record):
+                self._refused[record] = None
         return out
 
     def wake(self, now: float) -> Out:
         """Delete the saves that are too old, or beyond a limit."""
         out = self._group()
-        going = beyond(self._limits(now), self._saves, self._context.clock.wall(now))
+        going = beyond(self._limits(now), self._saves, self._context.clock.wall(now), self._yields)
         self._due = now + _INTERVAL if len(going) < len(self._saves) else NEVER
         deleted = 0
         for save, reason in going.items():
@@ -286,6 +290,11 @@ class Trash:
             deleted += len(save.files)
             out += self.delete(list(save.files), reason)
         return out
+
+    def _yields(self, save: EndedSave) -> bool:
+        """Return whether a save's author may not publish models, and so must not displace them."""
+        signer = self._catalog.certificate(save.sample.signer)
+        return signer is not None and not allows_kind(signer.may, "models")
 
     def _group(self) -> Out:
         """Join the new files with the others of their saves, and refuse the saves that exceed the budget."""
@@ -302,7 +311,7 @@ class Trash:
             for file in members:
                 self._ungrouped.pop(file, None)
             if save.size + sum(file.size for file in coming) > self.budget():
-                self._too_large |= dict.fromkeys(coming)
+                self._refused |= dict.fromkeys(coming)
                 out += self.delete(list(save.files), "its save exceeds the history's budget")
         return out
 

@@ -5,6 +5,9 @@ The trash (`trash.py`) keeps overwritten and deleted files, as part of what the 
 
 The save with the greatest *cost* goes first: bytes * time in the history / time for which it was current.
 So a model that stood for a month outlasts a thousand checkpoints that stood for minutes.
+
+An author signs those times itself. So the saves of an author that may not publish models, such as a rented
+player, go before all others, whatever they cost.
 """
 
 from collections.abc import Callable, Iterable
@@ -63,11 +66,14 @@ class Limit:
     weigh: Callable[[EndedSave], int]
 
 
-def beyond(limits: Iterable[Limit], saves: Iterable[EndedSave], wall: float) -> dict[EndedSave, str]:
+def beyond(
+    limits: Iterable[Limit], saves: Iterable[EndedSave], wall: float, yields: Callable[[EndedSave], bool]
+) -> dict[EndedSave, str]:
     """Return the saves to delete so that all limits are met, each with the reason of its limit.
 
     The limits are applied in order, each to the saves that still remain. Of the saves that count toward a
-    limit, the costliest are deleted until the rest fit. `wall` is the time in Unix seconds.
+    limit, those that `yields` selects and then the costliest are deleted until the rest fit. `wall` is the
+    time in Unix seconds.
     """
     staying = list(saves)
     going: dict[EndedSave, str] = {}
@@ -77,7 +83,9 @@ def beyond(limits: Iterable[Limit], saves: Iterable[EndedSave], wall: float) -> 
         if excess <= 0:
             continue
         # A save that cannot fit even alone goes first, so that it displaces no other.
-        costs = {save: inf if weight > limit.room else save.cost(wall) for save, weight in weights.items()}
+        costs = {
+            save: (weight > limit.room, yields(save), save.cost(wall)) for save, weight in weights.items()
+        }
         for save in sorted(costs, key=costs.__getitem__, reverse=True):
             going[save] = limit.reason
             excess -= weights[save]

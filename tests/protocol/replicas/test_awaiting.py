@@ -4,14 +4,16 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from cores import KB, core, drain, holders, told, world_of
+from cores import KB, act, core, drain, holders, told, world_of
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted, CopiesMissing, TransferStarted
+from ringgossip.identity import PeerId
 from ringgossip.protocol.core import Draft
 from ringgossip.protocol.replicas.awaiting import max_awaited
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
+from ringgossip.wire.messages import ABSENT_KEY_BYTES, AbsentHolder
 
 pytestmark = pytest.mark.slow
 
@@ -212,3 +214,45 @@ def test_stop_with_a_full_drain_is_awaited_unless_it_is_the_last(is_last, copies
     world.leave(TRAINER)
     play(world, 60.0)
     assert len(backups(world)) == copies
+
+
+# --- false reports --------------------------------------------------------------------------------
+
+
+def report(world: World, sender: int, absent: PeerId) -> list[PeerId]:
+    """Report to the author that a node holds its database; return whom it awaits then."""
+    author, message = core(world, AUTHOR), AbsentHolder(absent, 0, KEY.hash[:ABSENT_KEY_BYTES])
+    act(world, sender, lambda m, now: m.context.unsent.say(author.me, message))
+    world.run(0.1)
+    return author.machines.awaiting.holders(author.query.record(KEY))
+
+
+def fleet_after_a_restart() -> tuple[World, PeerId]:
+    """Also return a node that left before the author's restart, so that its holdings are unknown."""
+    world = fleet()
+    absent = core(world, bystanders(world)[0]).me
+    world.leave(bystanders(world)[0])
+    world.crash(AUTHOR)
+    world.run(2.0)
+    world.restart(AUTHOR)
+    world.run(20.0)
+    return world, absent
+
+
+def test_unknown_node_is_not_awaited() -> None:
+    assert report(fleet(), TRAINER, PeerId(bytes(16))) == []
+
+
+def test_repeated_reports_do_not_prolong_the_wait() -> None:
+    world, absent = fleet_after_a_restart()
+    assert report(world, TRAINER, absent) == [absent]
+    world.run(WAIT + 1)
+    assert report(world, TRAINER, absent) == []
+
+
+def test_flood_of_reports_does_not_crowd_out_those_of_another_member() -> None:
+    world, absent = fleet_after_a_restart()
+    for number in range(300):
+        report(world, backups(world)[0], PeerId(number.to_bytes(16, "big")))
+    assert absent not in report(world, backups(world)[0], absent)
+    assert absent in report(world, TRAINER, absent)
