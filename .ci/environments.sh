@@ -128,6 +128,7 @@ install_releases() {  # for the tests beside their peers
     released RINGGOSSIP_RELEASED_0_6 0.6.0 2e87765
     released RINGGOSSIP_RELEASED_0_7 0.7.0 39aa2d2
     released RINGGOSSIP_RELEASED_0_8 0.8.0 aebfe93
+    released RINGGOSSIP_RELEASED_0_9 0.9.0 03ae919
 }
 
 other_python() {  # other_python VERSION: that of conda-forge also has a current SQLite

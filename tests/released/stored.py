@@ -27,6 +27,7 @@ _PATH_COLUMNS = {
     "changes": "path",
     "old_folders": "path",
     "overlays": "source",
+    "source_states": "path",
 }
 
 
@@ -41,7 +42,7 @@ class Stored:
     def __init__(self, sandbox: Sandbox, version: str, describe: Callable[[Path], Any] = by_target) -> None:
         self.sandbox, self.root, self.describe = sandbox, sandbox.root, describe
         self.expected = json.loads((HERE / version / "expected.json").read_text())
-        with tarfile.open(HERE / version / "state.tar.gz") as archive:
+        with tarfile.open(next((HERE / version).glob("state.tar.*"))) as archive:
             archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
             archive.extractall(self.root)
             for entry in archive:
@@ -78,6 +79,8 @@ class Stored:
             for (table,) in change(index, "SELECT name FROM sqlite_master"):
                 if column := _PATH_COLUMNS.get(table):
                     change(index, f"UPDATE {table} SET {column} = replace({column}, '@ROOT@', ?)", root)
+                elif table == "copies":
+                    change(index, "UPDATE copies SET path = CAST(replace(path, '@ROOT@', ?) AS BLOB)", root)
         # The journal and the copies of commits are named after the hash of their entry of `share:`.
         for path in list(self.root.glob("*/data/commits/@MIRROR@*")):
             name = blake3(f"models {path.parents[2]}/models *".encode()).hexdigest(8)

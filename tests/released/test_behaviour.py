@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 RECORDED = {path.parent.name: json.loads(path.read_text()) for path in sorted(HERE.glob("*/behaviour.json"))}
 CORRECTIONS = yaml.safe_load((HERE / "behaviour/corrections.yaml").read_text())
 CORRECTED = json.loads((HERE / "behaviour/corrected.json").read_text())  # where no release was right
-UNRELEASED_KEYS = {"dedupe"}  # Each gets a setup once a release can record it.
+UNRELEASED_KEYS: set[str] = set()  # Each gets a setup once a release can record it.
 
 
 def corrected_since(version: str) -> set[str]:

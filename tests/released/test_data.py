@@ -835,3 +835,40 @@ def test_0_8_unsent_commits_leave_and_uncommitted_files_wait(sandbox: Sandbox) -
     sent = old.ask("trainer", "commit", old.root / "trainer/models")["commit"]["files"]
     assert [name for name in sent if name.startswith("misc/")] == []
     delivers(old, "player/models", folders["trainer/models"])
+
+
+# --- 0.9.0 ----------------------------------------------------------------------------------------
+
+
+def start_0_9(old: Stored, node: str, seed: str = "") -> str:
+    """Start a node, and return its address."""
+    if (old.data(node) / "index.db").exists():
+        old.remember(node)
+    command = "start" if node == "trainer" else "peer"
+    return old.start(node, command, RINGGOSSIP_SEEDS=seed or old.sandbox.silent_address())["address"]
+
+
+def test_0_9_versions_in_dense_files_are_recovered(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.9.0", by_reading)
+    seed = start_0_9(old, "keeper")
+    assert by_reading(old.wait("keeper", "games", "large.db")) == old.expected["interrupted"]
+    start_0_9(old, "pod", seed)
+    becomes(lambda: by_reading(old.wait("keeper", "games", "large.db")), old.expected["unsent"])
+
+
+def test_0_9_games_stay_and_neither_copies_nor_ended_names_are_published(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.9.0", by_reading)
+    seed = start_0_9(old, "trainer")
+    start_0_9(old, "new", seed)
+    for name, content in old.expected["games"].items():
+        old.arrives(f"new/games/{name}", content)
+
+    append(grown := old.root / "player/games/jobs/030/games.jsonl", [1])
+    start_0_9(old, "player", seed)
+    old.arrives("new/games/player/jobs/030/games.jsonl", grown)
+    for node in ("player", "trainer"):
+        sandbox.stop(node)  # A stop publishes whatever still waits.
+    listed, expected = old.listed("new"), old.expected["listed"]
+    assert listed.keys() == expected.keys()
+    changed = [text for text, (sequence, _, _) in expected.items() if listed[text].sequence != sequence]
+    assert changed == ["games/player/jobs/030/games.jsonl"]

@@ -6,10 +6,13 @@ import os
 import pkgutil
 import random
 import re
+import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
@@ -86,6 +89,24 @@ def run_program(sandbox: Sandbox, name: str, *arguments: str) -> str:
 def test_stories_and_extensions_still_load(sandbox: Sandbox) -> None:
     assert [read_story(path) for path in HERE.glob("*/examples/story.yaml")]
     run_program(sandbox, "examples/extensions.py")
+
+
+def listen_like_0_9(data: Path) -> Iterator[dict[str, Any]]:
+    """Subscribe to a peer's events, and return them as the library of 0.9.0 reads them."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(TIMEOUT)
+        moved = data / "socket"
+        connection.connect(moved.read_text().strip() if moved.exists() else str(data / "control.sock"))
+        connection.sendall(b'{"call":"listen","with":{}}\n')
+        lines = connection.makefile("rb")
+    assert "error" not in json.loads(lines.readline())
+
+    def events() -> Iterator[dict[str, Any]]:
+        with lines:
+            for message in map(json.loads, lines):
+                yield from (fields | message.get("added", {}) for fields in message.get("part", ()))
+
+    return events()
 
 
 class Tour:
@@ -233,6 +254,8 @@ class Tour:
         self.ask("reachability")
         until(lambda: self.json("status")["shared"]["files"])
         assert self.ask("doctor --config a.yaml", codes=(1,))["checks"]
+        self.configure("gone", share=[{"kind": "npz", "folder": "shared"}])
+        self.ask("doctor --config gone.yaml --data gone", subject="doctor before the first start", codes=(1,))
         codes = [one["code"] for one in self.ask("status")["problems"]]
         self.facts.among("the code of a shared file that is refused", codes)
         self.facts.among("the code of a node that has drained", codes)
@@ -321,6 +344,7 @@ class Tour:
         words = f"join @e/join.token --config e.yaml --data g --listen {HOST}:0".split()
         self.facts.answer("join --json", self.sandbox.start("g", *words))
         folder = self.root / "e-out"
+        events = listen_like_0_9(self.root / "e")
         for step in (1, 2, 3):
             (folder / f"step-{step}").mkdir()
             save(folder / f"step-{step}/model.pt", model(step, 0))
@@ -333,6 +357,11 @@ class Tour:
             self.facts.among(
                 f"the metadata of a committed `{name}`", (f"/{line}" for line in settings(metadata, ""))
             )
+        shutil.rmtree(folder / "step-1")
+        self.ask("commit e-out --data e --copies 1 --timeout", TIMEOUT)
+        expired = next(event for event in events if event["event"] == "ArtifactExpired")
+        fields = (f"{name} is set" for name, value in expired.items() if value)
+        self.facts.among("ArtifactExpired for the library of 0.9.0", fields)
         assert self.ask("versions models --data e", subject="versions without a name")["versions"]
         self.facts.answer("status --json with commits", self.json("status", "--data", "e"))
 

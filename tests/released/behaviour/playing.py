@@ -8,7 +8,7 @@ second trainer. The peers then get `_STEP_SECONDS`.
 | word | the program |
 |---|---|
 | `NAME` | writes a model or an array, which states the number of its step |
-| `NAME=TEXT` | writes that text, which may be empty |
+| `NAME=TEXT` | writes that text, which may be empty, or have escaped newlines |
 | `NAME+` | appends a line, or adds a game to a database |
 | `NAME->TARGET` | makes a symlink |
 | `NAME=>NEW` | renames |
@@ -178,7 +178,7 @@ def _write(path: Path, action: str, argument: str, label: str) -> None:
             path.unlink(missing_ok=True)
             path.symlink_to(argument)
         case "=", _:
-            path.write_text(argument)
+            path.write_text(argument.replace(r"\n", "\n"))
         case "+", ".db":
             with closing(sqlite3.connect(path)) as database, database:
                 database.execute("CREATE TABLE IF NOT EXISTS games(game_id TEXT)")

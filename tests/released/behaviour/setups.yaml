@@ -184,3 +184,16 @@ setups:
       - step-1/model.pt last->step-1 latest=step-1 commit
       - step-2/model.pt last->step-2 latest=step-2 -step-1
       - commit
+
+  dedupe:
+    since: [0, 9]
+    kind: games
+    share: [{dedupe: true}]
+    deliver: [{dedupe: true}]
+    steps:
+      - 'job.jsonl={"game":1}\n'
+      - 'c: copy.jsonl={"game":1}\n'
+      - 'b: own.jsonl={"game":2}\n'
+      - 'other.jsonl={"game":2}\n'
+      - other.jsonl+
+      - "c: copy.jsonl+"
