@@ -11,7 +11,7 @@ Client programs import this module too, so keep its imports cheap.
 import json
 import re
 from collections.abc import Iterable, Mapping
-from fnmatch import fnmatchcase
+from fnmatch import fnmatchcase, translate
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -211,3 +211,36 @@ def filters_of(abilities: frozenset[str]) -> tuple[Filter, ...]:
             case [str(kind), str(glob), dict(given)] if all(isinstance(v, Value) for v in given.values()):
                 found.append(Filter(kind, glob, tuple(sorted(given.items()))))
     return tuple(found)
+
+
+class Exclusions:
+    """The globs of an `exclude:`. One with a slash fits a whole path; others fit a name at any depth."""
+
+    def __init__(self, patterns: Iterable[str]) -> None:
+        globs = [pattern.removesuffix("/") for pattern in patterns]
+        # As in rsync and git, a leading `**/` also stands for no folder at all.
+        globs += [glob.removeprefix("**") for glob in globs if glob.startswith("**/")]
+        self._by_name = _any_of(glob for glob in globs if "/" not in glob)
+        self._by_path = _any_of(glob.removeprefix("/") for glob in globs if "/" in glob)
+
+    def has(self, path: str) -> bool:
+        """Return whether this file or folder is excluded. Does not check the folders above it."""
+        return bool(self._by_name.match(path.rpartition("/")[2]) or self._by_path.match(path))
+
+    def covers(self, path: str) -> bool:
+        """Return whether this file or folder, or a folder above it, is excluded."""
+        while path and not self.has(path):
+            path = path.rpartition("/")[0]
+        return bool(path)
+
+
+def _any_of(globs: Iterable[str]) -> re.Pattern[str]:
+    return re.compile("|".join(map(translate, globs)) or "(?!)")
+
+
+_exclusions: Final = lru_cache(maxsize=256)(Exclusions)
+
+
+def is_excluded(name: str, exclude: tuple[str, ...]) -> bool:
+    """Return whether an `exclude:` covers an artifact's name."""
+    return bool(exclude) and _exclusions(exclude).covers(name.removesuffix("/"))

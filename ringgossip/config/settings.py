@@ -40,7 +40,7 @@ from ringgossip.config.values import (
 )
 from ringgossip.config.wants import FILTERS, WANTS, split_wants
 from ringgossip.errors import UsageError
-from ringgossip.filters import Filter, Globs, fits, may_fit_inside
+from ringgossip.filters import Filter, Globs, fits, is_excluded, may_fit_inside
 from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS, MAX_VERSIONS
 from ringgossip.strategies import PLANS, strategy_words
@@ -253,6 +253,12 @@ class DeliverRule:
     dedupe: bool = key(
         SWITCH, "do not deliver games that a folder with `dedupe` already has", default=False, since=(0, 9)
     )
+    exclude: tuple[str, ...] = key(
+        list_of(TEXT, split=False),
+        "globs of names that this rule does not deliver",
+        default=(),
+        since=(0, 10),
+    )
 
     @property
     def links(self) -> bool:
@@ -266,11 +272,12 @@ class DeliverRule:
 
     def matches(self, kind: str, name: str) -> bool:
         """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""
-        return kind == self.kind and fits(name, self.match)
+        return kind == self.kind and fits(name, self.match) and not is_excluded(name, self.exclude)
 
     def may_match_inside(self, kind: str, name: str) -> bool:
         """Return whether this rule also applies to a folder of this name, if that has a matching file."""
-        return kind == self.kind == "models" and may_fit_inside(name, self.match)
+        is_scored = kind == self.kind == "models" and may_fit_inside(name, self.match)
+        return is_scored and not is_excluded(name, self.exclude)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "folder", self.folder.absolute())

@@ -31,10 +31,12 @@ from ringgossip.filters import fits
 from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, Unfinished
 from ringgossip.folders.statements import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
+from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.cut_models import Expectation, Stump, check_save
 from ringgossip.node.engine import Engine
 from ringgossip.node.pointer_texts import with_named_path
+from ringgossip.node.sharing.selection import shared_names
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.storage.files.disk import only
@@ -368,6 +370,10 @@ class Publisher:
             return "use another name, with --name"
         if what.inside is None and not what.is_committed:
             return "use another name, or pass --replace"
+        if KINDS[what.kind].has_games:
+            names = shared_names(self._engine.config.share, what.kind, Path(before))
+            if names and what.name not in names:
+                return ""  # A changed entry has given that file another name.
         for share in self._engine.config.share:
             if share.kind == what.kind and Path(before).is_relative_to(share.folder):
                 name = share.name_of(str(Path(before).relative_to(share.folder)))

@@ -39,7 +39,8 @@ from ringgossip.storage.index.connection import is_index
 #     <data>/published/           reflinks of users' files, where the file system supports them
 #     <data>/snapshots/           snapshots of live databases
 #     <data>/damaged/             damaged copies: the latest per artifact, and any that may be the last copy
-#     <data>/rescued/             users' own files from received folders; never deleted by us
+#     <data>/written/             replicas of JSON Lines to which a program writes
+#     <data>/rescued/             users' own files and lines from replicas; never deleted by us
 #
 # Names are validated again here, although admission has checked them, and every path component is opened
 # without following symlinks. A bug elsewhere therefore cannot touch files outside the data folder.

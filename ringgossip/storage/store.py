@@ -64,6 +64,7 @@ from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.index.archive import StoredArchive
 from ringgossip.storage.index.connection import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.index.copy_rows import CopyRows
+from ringgossip.storage.index.lost_files import LostFiles
 from ringgossip.storage.layout import Layout, Space
 from ringgossip.storage.published.expanding import Expander
 from ringgossip.storage.published.moving import move_source, release_sources
@@ -125,6 +126,7 @@ class Store:
             on_lost=on_lost,
         )
         self.copy_rows = CopyRows(index)
+        self.lost_files = LostFiles(index)
         self.archive = StoredArchive(index, on_problem)
         self._space = Space(layout.data, min_free_bytes=threshold(min_free_bytes))
         self.on_quota_exceeded: Callable[[], None] = _ignore
@@ -195,6 +197,7 @@ class Store:
         self.sweep_next = self._scrubber.sweep
         self.awaiting_repair = self._holdings.damage.damaged_records
         self.written_databases = self._holdings.damage.written_databases
+        self.written_replicas = self._holdings.copies.written
         self.listing = self._holdings.copies.listing
         self.deleted_sources = self._sources.sweep
         self.move_source = partial(move_source, self._holdings, self._sources)
@@ -395,6 +398,17 @@ class Store:
     def sample_of(self, record: Record) -> Sample:
         """Return the sample of the database that we last published under a name; else an empty one."""
         return Sample.unpack(self._index.read(partial(tables.sample, record=record)) or b"")
+
+    def source_inode(self, record: Record) -> int | None:
+        """Return the inode of the file from which our newest version of games was read, if that is known."""
+        with contextlib.suppress(StoreError):
+            if not record.is_jsonl:
+                return self.sample_of(record).inode
+            path = self.source_of(record.kind, record.name) or ""
+            row = self._index.read(partial(tables.source, kind=record.kind, path=path))
+            if row is not None and row.root == record.root:
+                return Signature.unpack(row.signature).inode % 2**64
+        return None
 
     def names_of(self, kind: str, path: Path) -> list[str]:
         """Return our names that were last published from this absolute path."""

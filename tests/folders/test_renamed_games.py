@@ -2,14 +2,14 @@
 
 from dataclasses import replace
 
+import pytest
 from artifacts import Origin, manifest_of
 from cores import core, publish_with, quiet, world_of
 
-from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import EPOCH, Life
 from ringgossip.folders.sharing.continuations import possible_continuations
-from ringgossip.folders.sharing.renames import InodeRenames, has_earlier_files, likely_files
+from ringgossip.folders.sharing.successors import Ending, NewFiles, Period, Verdict, ending, has_earlier_files
 from ringgossip.protocol.catalog.drafts import draft_of, following, with_epoch
 
 
@@ -65,31 +65,37 @@ def test_file_of_a_gone_node_is_compared_with_its_rotated_names():
     assert dict(possible_continuations(files, lambda node: False))[files[0]] == files[1:3]
 
 
-def test_renamed_file_is_told_from_others_with_its_mtime():
-    record = Origin().record(manifest_of(1), "old.jsonl", metadata={EPOCH: "x"}, life=Life(modified_ns=5))
-    extra_bytes = {"b.jsonl": 9, "c.jsonl.1": 0, "d.jsonl": -1}
-    files = {name: Signature(record.size + extra, 5, 5, 1) for name, extra in extra_bytes.items()}
-    assert likely_files(record, files, 3) == ["c.jsonl.1", "b.jsonl"]
+@pytest.mark.parametrize(
+    ("verdict", "same_file", "other_file"),
+    [
+        (Verdict.HAS_ALL_GAMES, Ending.WITHDRAW, Ending.STOP_DELIVERING),
+        (Verdict.CLEANED_UP, Ending.STOP_DELIVERING, Ending.NONE),
+        (Verdict.UNKNOWN, Ending.WARN, Ending.WARN),
+        (Verdict.OTHER_FILE, Ending.NONE, Ending.NONE),
+    ],
+)
+def test_only_the_same_file_withdraws_a_name(verdict, same_file, other_file):
+    assert [ending(verdict, is_same_file=is_same) for is_same in (True, False)] == [same_file, other_file]
 
 
-def rotated_twice() -> InodeRenames:
-    renames = InodeRenames()
-    for files in ({"g.db": 1}, {"first.db": 1, "g.db": 2}, {"first.db": 1, "second.db": 2}):
-        renames.scanned({"g.db"} - files.keys(), files)
-    return renames
+def new_files(**appeared):
+    files = NewFiles()
+    for name, period in appeared.items():
+        files.add(name, Period(*period))
+        files.set_fingerprints(name, [name, "header"])
+    return files
 
 
-def test_each_file_that_a_name_has_had_is_a_candidate():
-    renames, candidates = rotated_twice(), []
-    while renames.pending:
-        candidates.append(renames.pending["g.db"])
-        renames.rule_out("g.db")
-        renames.scanned([], {})
-    assert candidates == ["second.db", "first.db"]
+def test_only_files_from_about_the_time_of_the_loss_are_candidates():
+    files = new_files(early=(10, 80), slow=(10, 95), queued=(105, 500), late=(120, 121))
+    assert list(files.candidates("old", Period(100, 100), ["header"])) == ["slow", "queued"]
 
 
-def test_earlier_file_is_followed_once_the_last_one_is_deleted():
-    renames = rotated_twice()
-    for _ in range(4):
-        renames.scanned(["second.db"], {})
-    assert renames.pending == {"g.db": "first.db"}
+def test_file_is_no_copy_of_a_later_one():
+    files = new_files(first=(1, 2), second=(3, 4), third=(5, 6))
+    assert list(files.candidates("second", Period(7, 7), ["header"])) == ["third"]
+
+
+def test_most_specific_fingerprint_comes_first():
+    files = new_files(other=(1, 2), copy=(1, 2))
+    assert next(files.candidates("old", Period(3, 3), ["copy", "header"])) == "copy"

@@ -9,12 +9,12 @@ from peer_configs import config as config
 from waiting import until_async
 
 from ringgossip.config import DeliverRule, ShareFolder
+from ringgossip.folders.sharing.successors import Verdict
 from ringgossip.identity.authority import retire
 from ringgossip.node import continued_games
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import same_games, watcher
 from ringgossip.node.sharing.renamed_games import RenamedGames
-from ringgossip.node.sharing.same_games import Verdict
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 

@@ -13,6 +13,8 @@ from ringgossip.cli import start
 from ringgossip.cli.journal import Journal
 from ringgossip.cli.peer_options import folder_flags
 from ringgossip.config import PeerConfig, load_config
+from ringgossip.config.hosts_file.folders import suggest_deliver, suggest_share
+from ringgossip.config.hosts_file.rules import ClusterRules, HostRules
 from ringgossip.identity.certificate import read_rights
 from ringgossip.identity.tokens import make_token, read_token, token_text
 from ringgossip.node.joining import Joining, draft_config
@@ -99,4 +101,24 @@ class JoinedMachine(_FromFlags):
         (self.disk / JOIN_TOKEN).write_text(new.text())
 
 
-MACHINES = {"start": FirstMachine, "join": JoinedMachine, "peer": Machine}
+class ImportedMachine(Machine):
+    """A host with the entries of `config import --folders`, unless its settings have earlier ones."""
+
+    def __init__(self, *arguments) -> None:
+        super().__init__(*arguments)
+        self.games = self.work / "data"
+        self.played: set[str] = set()  # the ids of the games in the files to which its programs have written
+        for folder in "games", "selfplay", "training":
+            (self.games / folder).mkdir(parents=True)
+
+    def entries(self) -> dict:
+        host = HostRules(name=self.name, role=self.settings["role"], path="work")
+        suggested = {"share": suggest_share(host), "deliver": suggest_deliver(ClusterRules(file=""), host)}
+        return {key: self.settings.get(key, entries) for key, entries in suggested.items()}
+
+    def import_again(self) -> None:
+        for key in "share", "deliver":
+            self.settings.pop(key, None)
+
+
+MACHINES = {"import": ImportedMachine, "start": FirstMachine, "join": JoinedMachine, "peer": Machine}

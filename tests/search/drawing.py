@@ -2,7 +2,7 @@
 
 Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`runs.py`). Those four
 and two others run `start` and `join`, with default settings. In one, a trainer commits (`commits.py`).
-Every seventh seed has network volumes.
+Every seventh seed has network volumes. Every eleventh of a hunt has imported hosts (`hosts.py`).
 """
 
 import json
@@ -16,6 +16,7 @@ from ringgossip.simulation.explore import drawing as simulator
 from ringgossip.simulation.explore.drawing import LOG, MODEL, POINTER, SERIES, Data
 from tests.search.commits import draw_commits
 from tests.search.fleets import draw_fleet
+from tests.search.hosts import draw_hosts
 from tests.search.programs import CHECKPOINT, REPORT, SIDECAR, WAYS
 from tests.search.runs import draw_run, with_commands
 from tests.search.steps import Steps
@@ -25,6 +26,7 @@ _SIMULATED = ("peer", "peers", "group", "size", "chunk_size", "age", "same_as", 
 # What happens here in place of a fault that needs the simulator. Its other such faults are left out.
 _INSTEAD = {"partition": "restart", "pause": "restart", "enroll": "restart"}
 _MAX_MACHINES = 4
+_FIRST_HUNTED = 1_000_000  # Lower seeds keep their stories, whose wrong groupings are counted.
 _NEXT_CANDIDATE = 1_000_003  # added to a seed whose story has more machines
 
 Step = tuple[str, Data]
@@ -162,6 +164,8 @@ class _Drawing:
 
 
 def draw(seed: int) -> Data:
+    if seed >= _FIRST_HUNTED and seed % 11 == 0:
+        return draw_hosts(seed)
     story = _draw(seed)
     if seed % 3 == 0 and "command" not in story["peers"][0]:
         choice = Random(seed).choice

@@ -119,12 +119,18 @@ class Machine:
             "credentials": self._credentials,
             "listen": str(self.ports.address),
         }
-        for key, top in (("share", self.work), ("deliver", self.inbox)):
-            keys[key] = [entry | {"folder": top / entry["kind"]} for entry in keys.get(key, ())]
+        keys |= self.entries()
         if "bucket" in keys:
             keys["bucket"] = keys["bucket"] | {"url": self.disk.with_name("bucket").as_uri()}
         (self.disk / "node.yaml").write_text(json.dumps(keys, default=str))
         return load_config(self.disk / "node.yaml", {})
+
+    def entries(self) -> Data:
+        """Return `share:` and `deliver:`, with their folders."""
+        return {
+            key: [entry | {"folder": top / entry["kind"]} for entry in self.settings.get(key, ())]
+            for key, top in (("share", self.work), ("deliver", self.inbox))
+        }
 
     def opened(self, peer: Peer) -> None:
         """Do what the command does once its peer runs."""

@@ -17,19 +17,19 @@ from ringgossip.folders.sharing.early import EarlyFinish
 from ringgossip.identity.authority import create_cluster
 from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
-from tests.search.commands import MACHINES
+from tests.search.commands import MACHINES, ImportedMachine
 from tests.search.commits import CommitOracle
 from tests.search.disks import SmallDisks, network_volumes
 from tests.search.extracts import DeletedGames, Extractions, UnsentGames
 from tests.search.files import MEMORY
 from tests.search.going_back import EarlierModels
 from tests.search.history import Finding, History
+from tests.search.hosts import HostOracle, HostSteps
 from tests.search.machine import Machine
 from tests.search.oracle import Oracle, is_busy
 from tests.search.programs import ACCIDENTS
 from tests.search.reserves import LastCheckpoints
 from tests.search.seeding import seeded
-from tests.search.steps import Steps
 
 _READ_INTERVAL = 1.0
 _QUIET = 30  # seconds after the last step in which a late deletion can still happen
@@ -86,7 +86,8 @@ class Play(logging.Handler):
                 machine.ports = reserved
             self._machines = {machine.name: machine for machine in machines}
             has_commits = any("commit" in step for step in self.story["workload"])
-            self._oracle = (CommitOracle if has_commits else Oracle)(machines, self._bucket, self.history)
+            oracle = HostOracle if isinstance(machines[0], ImportedMachine) else Oracle
+            self._oracle = (CommitOracle if has_commits else oracle)(machines, self._bucket, self.history)
             self._checkpoints = LastCheckpoints(machines, self.history)
             self._unsent_games = UnsentGames(self.history)
             self._deleted_games = DeletedGames(self.history)
@@ -125,12 +126,12 @@ class Play(logging.Handler):
         latecomers = {keys["by"] if word == "join" else keys.get("successor") for word, keys in script}
         async with trio.open_nursery() as peers:
             for machine in self._machines.values():
-                if type(machine) is Machine:  # The others have only the address in their token.
+                if type(machine) in (Machine, ImportedMachine):  # The others have only their token.
                     machine.settings["seeds"] = [str(one.ports.address) for one in self._machines.values()]
                 if machine.name not in latecomers:
                     await peers.start(machine.run)
             peers.start_soon(self._read)
-            steps = Steps(self._machines, self._bucket, self._disks, self.history, peers)
+            steps = HostSteps(self._machines, self._bucket, self._disks, self.history, peers)
             async with trio.open_nursery() as users:
                 for word, keys in sorted(script, key=lambda step: step[1]["at"]):
                     await trio.sleep_until(max(keys["at"], trio.current_time() + 0.001))

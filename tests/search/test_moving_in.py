@@ -1,10 +1,7 @@
 """Folders that rsync has filled get peers: `dedupe`, old copies and stale models, in virtual time."""
 
-import json
 import os
-import shutil
 import sqlite3
-import time
 from collections import Counter
 from contextlib import closing
 from hashlib import sha256
@@ -20,62 +17,24 @@ from ringgossip._base.clock import wall_time
 from ringgossip.errors import TimedOut
 from ringgossip.folders.sharing.copies import Copies
 from ringgossip.node.publisher import Publisher
-from ringgossip.storage.delivery import equal_files, users_files
+from ringgossip.storage.delivery import equal_files, old_copies
 from tests.node.bucket_restores import add_bucket
+from tests.search.game_folders import (
+    GAMES,
+    PLAIN_PLAYER,
+    PLAYER,
+    TRAINER,
+    files,
+    games,
+    listed,
+    play,
+    rsync,
+)
 from tests.search.quiet import until_quiet
 from tests.search.scenarios import MODELS, on, problems
 
 pytestmark = pytest.mark.linux
-GAMES = {"kind": "games", "dedupe": True}
-FLAT = GAMES | {"match": "*.jsonl", "by_node": False, "replace": True}
-PLAYER = {"share": [GAMES]}
-PLAIN_PLAYER = {"share": [{"kind": "games"}]}
-TRAINER = {"role": "training", "share": [GAMES], "deliver": [FLAT, GAMES]}
 DAY = 86400
-
-
-def play(machine, name, *games):
-    (path := machine.work / "games" / name).parent.mkdir(parents=True, exist_ok=True)
-    if name.endswith(".jsonl"):
-        with path.open("a") as file:
-            file.writelines(f'{{"id": "{game}"}}\n' for game in games)
-    else:
-        with closing(sqlite3.connect(path)) as database, database:
-            database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS games(game_id TEXT)")
-            database.executemany("INSERT INTO games VALUES(?)", [(str(game),) for game in games])
-    return path
-
-
-def rsync(source, machine, name=None):
-    target = machine.work / "games" / (name or source.name)
-    target.parent.mkdir(parents=True, exist_ok=True)
-    shutil.copy2(source, target.with_suffix(".tmp")).rename(target)
-    time.sleep(0.03)  # until the file's times prove its content
-    return target
-
-
-def files(machine):
-    top = machine.work / "games"
-    return sorted(
-        str(path.relative_to(top)) for path in top.rglob("[!.]*") if path.suffix in (".db", ".jsonl")
-    )
-
-
-def games(machine):
-    found = Counter()
-    for path in (machine.work / "games" / name for name in files(machine)):
-        if path.suffix == ".jsonl":
-            found.update(json.loads(line)["id"] for line in path.read_text().splitlines())
-        else:
-            with closing(sqlite3.connect(f"file:{path}?immutable=1", uri=True)) as database:
-                found.update(game for (game,) in database.execute("SELECT game_id FROM games"))
-    return found
-
-
-def listed(machine):
-    return sorted(
-        f"{record.origin}/{record.name}" for record in machine.peer._engine.core.query.listed("games")
-    )
 
 
 def backups(machine):
@@ -364,15 +323,15 @@ async def test_renamed_file_is_delivered_under_its_new_name(start, a, b):
 
 
 @on(a=PLAYER, b=TRAINER, c=TRAINER)
-async def test_published_prefixes_give_way_and_are_withdrawn(start, a, b, c):
+async def test_published_prefixes_give_way_and_stay_listed(start, a, b, c):
     play(b, "job.jsonl", 1)
     play(c, "job.jsonl", 1, 2)
     await until_quiet()
     play(a, "job.jsonl", 1, 2, 3)
-    await until_async(lambda: listed(b) == ["a/job.jsonl"])
-    await until_quiet()
+    await trio.sleep(30)
+    assert listed(b) == ["a/job.jsonl", "b/job.jsonl", "c/job.jsonl"]
     assert games(b) == games(c) == Counter("123")
-    assert backups(b) == ['{"id": "1"}\n'] and problems(b) == problems(c) == {}
+    assert backups(b) == ['{"id": "1"}\n'] and {*problems(b), *problems(c)} == {"cluster_too_small"}
 
 
 @on(a=PLAYER, b=PLAYER, c=TRAINER)
@@ -397,7 +356,7 @@ async def test_loop_of_rsync_leaves_one_backup(start, a, b):
 
 @pytest.mark.parametrize(("lines", "has_writer"), [("1", True), ("1", None), ("9", False), ("", False)])
 def test_file_that_may_be_no_old_copy_stays_and_the_advice_works(lines, has_writer, tmp_path, monkeypatch):
-    monkeypatch.setattr(users_files, "has_writer", lambda _: has_writer)
+    monkeypatch.setattr(old_copies, "has_writer", lambda _: has_writer)
 
     @on(a=PLAYER, b=TRAINER)
     async def story(start, a, b):

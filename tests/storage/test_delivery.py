@@ -93,7 +93,9 @@ def test_file_that_another_program_writes_during_a_delivery_survives(site: Site,
     module = delivery if when == "copy_file" else batch
     real = getattr(module, when)
     monkeypatch.setattr(
-        module, when, lambda *args: (real(*args), (site.folder / "m.pth").write_text("mine"))[0]
+        module,
+        when,
+        lambda *args, **keys: (real(*args, **keys), (site.folder / "m.pth").write_text("mine"))[0],
     )
     with pytest.raises(Unsettled) if when == "copy_file" else nullcontext():
         site.deliver(b"two")
@@ -610,7 +612,9 @@ def test_batch_is_synced_then_committed_once_then_placed_then_synced(site: Site,
 
     def note(owner: object, name: str, step: Callable[..., str]) -> None:
         real = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *args: (steps.append(step(*args)), real(*args))[1])
+        monkeypatch.setattr(
+            owner, name, lambda *args, **keys: (steps.append(step(*args)), real(*args, **keys))[1]
+        )
 
     monkeypatch.setattr(group_sync, "is_local", lambda _: is_local)
     note(group_sync, "sync_file", lambda fd: "sync folder" if S_ISDIR(os.fstat(fd).st_mode) else "sync copy")

@@ -99,7 +99,16 @@ def suggest_deliver(rules: ClusterRules, host: HostRules) -> Entries:
         {"kind": "models", "folder": folders["models"], "match": _CANDIDATES, "once": True},
         {"kind": "models", "folder": folders["models"], "match": "*.pth"},
         {"kind": "npz", "folder": folders["npz"], "match": "*.npz"},
-        # The discovery expects JSON Lines under the path that they have on their author.
-        {"kind": "games", "folder": selfplay, "match": "*.jsonl", "by_node": False, "dedupe": True},
+        # The discovery expects a job's JSON Lines under the path that they have on their author.
+        {"kind": "games", "folder": selfplay, "match": "*/*.jsonl", "by_node": False, "dedupe": True},
+        # Programs append to one name directly in data/selfplay on each host, also on trainers. The readers
+        # of those files search all of data/selfplay, and this subfolder is not shared.
+        {
+            "kind": "games",
+            "folder": f"{selfplay}/cluster_jsonl",
+            "match": "*.jsonl",
+            "exclude": ["/*/*"],
+            "dedupe": True,
+        },
     ]
     return [entry | {"replace": True} for entry in entries if entry["kind"] in kinds]

@@ -22,7 +22,7 @@ are one *save*. `mirror/saves.py` decides about those files instead.
 """
 
 import math
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import attrgetter
@@ -216,11 +216,6 @@ class Settling:
         published.
         """
         return any(self.changes()) if self._has_games else bool(self._pending) or self.renames.is_following
-
-    def busy_and_gone(self, found: Container[str], gone: Iterable[str]) -> set[str]:
-        """Return the files that are still being published, although their last scan lacked them."""
-        names = (name for name in (*self._leaving, *gone) if name not in found)
-        return {name for name in names if name in self.seen and self.seen[name].busy}
 
     def unpublished(self, names: Iterable[str], since: float) -> list[str]:
         """Return the files that have changes from before `since` and are neither published nor refused."""

@@ -18,7 +18,8 @@ from ringgossip.content.metadata import check_artifact_name
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.commits import FileState, overlaps
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.scanning import reason, scan_folder, selected_among, selection_of
+from ringgossip.node.sharing.scanning import reason, scan_folder, selected_among
+from ringgossip.node.sharing.selection import selection_of
 from ringgossip.node.sharing.skipped import LINKED_FOLDER
 from ringgossip.storage.files.folders import combine_signatures, list_folder
 

@@ -25,7 +25,7 @@ from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits
 from ringgossip.folders.endings import is_abandoned, is_protected
 from ringgossip.node.commits.listing import Listing
 from ringgossip.node.engine import Engine
-from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.node.sharing.selection import selection_of
 from ringgossip.problems import Problem, problem
 
 _MAX_NAMES: Final = 20

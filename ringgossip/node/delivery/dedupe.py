@@ -3,37 +3,29 @@
 A version is not delivered while an equal file *stands in* for it: a user's file in a folder with `dedupe`,
 or another delivery there. An existing delivery is never removed for that.
 
-Hosts may also have published copies of one file of JSON Lines at different lengths. The longest gets the
-path, and once it has ours, our own record is withdrawn.
+JSON Lines that are only the beginning of another file are the subject of `prefixes.py`.
 """
 
 import math
 import os
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Final
 
-import trio
-
 from ringgossip._base import clock
-from ringgossip._base.log import log
 from ringgossip._base.passes import Rounds
 from ringgossip._base.paths import exists
 from ringgossip.config import DeliverRule
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.errors import StoreError
 from ringgossip.filters import fits
 from ringgossip.folders.delivery.planner import Planner
-from ringgossip.folders.sharing.renames import has_earlier_files
-from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.orders import Job, Orders
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Content, Entry
+from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Order, Unsettled
 
@@ -52,16 +44,13 @@ class Dedupe:
         local: LocalGames,
         planner: Planner,
         orders: Orders,
-        thread: Workers,
         folders: Callable[[], Iterable[tuple[Path, Planner]]],
     ) -> None:
         """`folders` returns all delivery folders of this peer."""
-        self._engine = engine
         self._query = engine.core.query
         self._local = local
         self._planner = planner
         self._orders = orders
-        self._thread = thread
         self._folders = folders
         self._stand_ins: dict[Slot, str] = {}
         self._polled: dict[Slot, bytes] = {}  # those whose stand-in no scan follows, with its root
@@ -94,13 +83,12 @@ class Dedupe:
             entry for _, planner in self._folders() for entry in planner.entries.with_root(record.root.hex())
         )
         renamed = {entry.key for entry in equal if self._is_renamed(entry)}
-        ours = self._ours(slot)
 
         def work() -> Order | None:
             order = job()
             if order is None or files.owns(slot.path):
                 return order
-            found = self._users_file(slot, order, ours) or self._other_delivery(slot, record, renamed)
+            found = self._users_file(slot, order) or self._other_delivery(slot, record, renamed)
             if found is None:
                 return order
             self._stand_ins[slot] = found
@@ -109,11 +97,18 @@ class Dedupe:
 
         return work
 
-    def _users_file(self, slot: Slot, order: Order, ours: Record | None) -> str | None:
+    def in_favour_of(self, files: DeliveryFolder, slot: Slot, longer: Path) -> Job:
+        """Return a job that removes a slot's delivery, because a longer file stands in for it."""
+
+        def work() -> None:
+            files.remove(slot.path)
+            self._stand_ins[slot] = str(longer)
+
+        return work
+
+    def _users_file(self, slot: Slot, order: Order) -> str | None:
         """Return a user's file that has all games of an order. Blocks."""
         equal, source = self._local.files, order.source
-        if ours is not None and self._continues(ours, source.record) and (own := equal.with_root(ours.root)):
-            return own
         if not source.record.is_jsonl and self._local.awaits_snapshot(source.record):
             raise Unsettled("a shared database may be equal")
         self._list_if_due()
@@ -212,60 +207,3 @@ class Dedupe:
     def _is_renamed(self, entry: Entry) -> bool:
         newest = self._query.record(entry.key)
         return newest is not None and newest.life.renamed
-
-    # --- older copies of JSON Lines ---------------------------------------------------------------
-
-    def _ours(self, slot: Slot) -> Record | None:
-        """Return our own listed JSON Lines of this name, if all authors share one path."""
-        key = ArtifactKey(slot.kind, self._engine.core.name, slot.name)
-        ours = None if slot.origin else self._query.record(key)
-        return ours if ours is not None and ours.is_jsonl and self._query.is_current_name(key) else None
-
-    def _continues(self, longer: Record, shorter: Record) -> bool:
-        """Return whether a version that we hold has all lines of another, and more. Reads one chunk."""
-        if longer.size <= shorter.size or not (longer.is_jsonl and shorter.is_jsonl):
-            return False
-        with suppress(StoreError):
-            chunks = self._orders.chunks_of(longer)
-            return chunks is not None and chunks.begin_with(Content.of(shorter))
-        return False
-
-    async def longest(self, slot: Slot, chosen: Record) -> Record:
-        """Return the longest version of any other author that begins with `chosen`, or else `chosen`.
-
-        Two trainers have published old copies of a player's file. Each would otherwise keep the other's.
-        """
-        rivals = self._query.rivals(slot)
-        if all(rival.key == chosen.key or rival.size == chosen.size for rival in rivals):
-            return chosen
-        here = list(filter(None, (self._query.visible(rival.key) for rival in rivals)))
-
-        def compare() -> tuple[Record, list[str]]:
-            longer = (record for record in here if self._continues(record, chosen))
-            best = max(longer, key=lambda record: record.size, default=chosen)
-            return best, [rival.root.hex() for rival in rivals if self._continues(best, rival)]
-
-        best, self._planner.prefixes[slot] = await self._thread.call(compare)
-        return best
-
-    async def end_old_copy(self, slot: Slot, delivered: Record) -> None:
-        """Withdraw our record of the file that was at a slot's path, if the delivery there continues it."""
-        engine, query = self._engine, self._query
-        ours, entry = self._ours(slot), self._planner.entry(slot)
-        if ours is None or entry is None or not entry.holds(delivered):
-            return
-        if not await self._thread.call(partial(self._was_replaced, slot, ours, delivered)):
-            return
-        if ours != self._ours(slot):
-            return
-        now = trio.current_time()
-        log.info("%s has ended: it was an older copy of %s", ours.key.text, delivered.key.text)
-        if has_earlier_files(ours, query.held_of(ours.key)) or query.has_kept_versions(ours.key.hash):
-            engine.perform(engine.core.mark_renamed(ours, now))  # A withdrawal would end those files too.
-        else:
-            engine.perform(engine.core.withdraw(engine.pending.add(lambda _: None), ours.key, now))
-
-    def _was_replaced(self, slot: Slot, ours: Record, delivered: Record) -> bool:
-        return self._orders.source_of(ours) == self._orders.real / slot.path and self._continues(
-            delivered, ours
-        )

@@ -36,6 +36,7 @@ from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.delivery.local_games import LocalGames
+from ringgossip.node.delivery.written_links import WrittenLinks
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
@@ -65,6 +66,7 @@ class Deliveries:
         self._destinations: dict[Path, Destination] = {}
         self._stale = trio.Event()
         self.local_games = LocalGames(engine, self._mark)
+        self.written_links = WrittenLinks(engine, self._all)
         self.rules_changed()
         engine.events.subscribe(self._hear)
 
@@ -123,6 +125,7 @@ class Deliveries:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(keep_running, "the commands of `deliver:`", self._commands.run)
+                nursery.start_soon(keep_running, "lines written to replicas", self.written_links.run)
                 while True:
                     self._stale = trio.Event()
                     for folder, destination in self._destinations.items():
@@ -212,7 +215,7 @@ class Deliveries:
 
     def problems(self) -> list[Problem]:
         """Return the first path that is blocked, the commands that failed, and the first incomplete paths."""
-        state, found = self.to_json(), list(self._not_permitted())
+        state, found = self.to_json(), [*self._not_permitted(), *self.written_links.problems()]
         for first in state["files"][:1]:
             more = f" (and {state['blocked'] - 1} more)" if state["blocked"] > 1 else ""
             text = f"{first['path']}{more} is not delivered: {first['reason']}"

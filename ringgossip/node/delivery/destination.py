@@ -33,6 +33,7 @@ from ringgossip.node.delivery.commands import Announcer, Commands
 from ringgossip.node.delivery.dedupe import Dedupe
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.orders import Job, Orders
+from ringgossip.node.delivery.prefixes import Prefixes
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
@@ -123,8 +124,10 @@ class Destination:
             local=local_games,
             planner=self.planner,
             orders=self._orders,
-            thread=self._thread,
             folders=lambda: [(other.folder, other.planner) for other in all_()],
+        )
+        self._prefixes = Prefixes(
+            engine=engine, planner=self.planner, orders=self._orders, thread=self._thread
         )
         self._announcer = Announcer(self.planner, commands, self._thread, self.problems)
         self._files: DeliveryFolder | None = None
@@ -215,6 +218,18 @@ class Destination:
     def mark(self, key: ArtifactKey) -> None:
         """Schedule a check of an artifact's slot."""
         self.planner.mark_artifact(key)
+
+    async def hand_over(self, key: ArtifactKey) -> bool:
+        """Make a written link at a shared path the user's file; return whether such a link is left."""
+        files = await self.open()
+        for slot in (Slot.of(key, by_node=False), Slot.of(key, by_node=True)):
+            entry = self.planner.entry(slot)
+            if entry is not None and entry.key == key and entry.is_link and self._orders.is_published(slot):
+                written = self._engine.store.written_replicas
+                if await self._thread.call(partial(files.hand_over, slot.path, written)):
+                    return True
+                self.mark(key)
+        return False
 
     def _wake_up(self) -> None:
         self._wake.set()
@@ -322,16 +337,23 @@ class Destination:
             log.warning("%s; `keep:` may withhold what was published before this start", error)
 
     async def _remove_misplaced(self, files: DeliveryFolder) -> None:
-        """Remove what was delivered with another `by_node`, or programs would find it twice."""
+        """Remove what was delivered by other rules, or programs would find it twice."""
         for number, (path, entry) in enumerate(list(files.ledger.entries.items())):
-            slot = None if entry.subject else self.planner.slot_of(entry.key)
-            if slot is not None and slot.path != path:
+            if not entry.subject and self._is_misplaced(path, entry):
                 try:
                     await self._thread.call(partial(files.remove, path))
                 except (OSError, OperationFailed) as error:
-                    log.warning("%s cannot be removed after `by_node` changed: %s", self.folder / path, error)
+                    log.warning("%s cannot be removed after its rule changed: %s", self.folder / path, error)
             elif number % 1000 == 999:
                 await trio.lowlevel.checkpoint()
+
+    def _is_misplaced(self, path: str, entry: Entry) -> bool:
+        """Return whether `by_node` has changed, or a rule with `dedupe` now has this link elsewhere."""
+        if (slot := self.planner.slot_of(entry.key)) is not None:
+            return slot.path != path
+        rules = (other.planner.rule_for(entry.key) for other in self._all())
+        has_moved = entry.is_link and any(rule is not None and rule.dedupe for rule in rules)
+        return has_moved and not self._has_writer(entry)
 
     def _is_small(self, path: str) -> bool:
         entry = self.planner.entries.get(path)
@@ -430,8 +452,8 @@ class Destination:
             try:
                 self.planner.checked(slot, turn.before, trio.current_time())
                 await self._announcer.queue(files, turn.rule, slot)
-                if turn.rule.dedupe and turn.record is not None:
-                    await self._dedupe.end_old_copy(slot, turn.record)
+                if turn.rule.dedupe:
+                    await self._prefixes.checked(files, turn.rule, slot)
             except Exception as error:
                 turn.error = error
         if turn.error is None:
@@ -526,18 +548,24 @@ class Destination:
                 raise Unsettled  # The ledger of another folder may have a pointer to this file.
             case Otherwise.REMOVE if self._leads_to_database(turn.before):
                 raise Unsettled  # It is being repaired or deleted. A reader would create an empty file.
+            case Otherwise.REMOVE if self._has_writer(turn.before):
+                raise Unsettled  # The same; and in a shared folder, the link is about to become the user's.
             case Otherwise.REMOVE:
+                if turn.before is not None and turn.before.prefixes:
+                    self.planner.schedule(slot)  # One of those may take the path now.
                 if await self._thread.call(partial(files.remove, path)):
                     log.info("%s is removed: it has ended, or its replica is gone", self.folder / path)
             case PutVersion(not_before=due) if now < due:
                 self._pending[slot] = _Pending(due)
             case PutVersion() as place:
                 if rule.dedupe:
-                    place = place._replace(record=await self._dedupe.longest(slot, place.record))
+                    place = place._replace(record=await self._prefixes.longest(slot, place.record))
                 turn.record = place.record
                 turn.swap = place.swap.slots
                 turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))
-                if rule.dedupe and turn.job is not None:
+                if rule.dedupe and (longer := await self._prefixes.longer_file(slot, place.record)):
+                    turn.job = self._dedupe.in_favour_of(files, slot, longer)
+                elif rule.dedupe and turn.job is not None:
                     turn.job = self._dedupe.unless_present(files, slot, place.record, turn.job)
 
     def _is_restored_original(self, entry: Entry) -> bool:
@@ -547,6 +575,12 @@ class Destination:
     def _leads_to_database(self, entry: Entry | None) -> bool:
         """Return whether this is the link to a listed database whose file is still there."""
         if entry is None or not entry.is_link or not self._engine.store.is_linked(entry.key):
+            return False
+        return self._engine.core.query.is_current_name(entry.key)
+
+    def _has_writer(self, entry: Entry | None) -> bool:
+        """Return whether this is the link to listed JSON Lines to which a program writes."""
+        if entry is None or not entry.is_link or entry.key not in self._engine.store.written_replicas:
             return False
         return self._engine.core.query.is_current_name(entry.key)
 

@@ -68,11 +68,35 @@ class Orders:
         source = self._engine.store.source_of(ours.kind, ours.name)
         return _resolved(Path(source).parent) / Path(source).name if source else None
 
+    def shared_paths(self, slot: Slot) -> list[Path]:
+        """Return the paths from which the entries with `dedupe` would publish a slot's name."""
+        return [
+            top / slot.name
+            for top, share in self._shares or ()
+            if share.dedupe and share.kind == slot.kind and self._selects(share, slot.name)
+        ]
+
+    def shared_source(self, ours: Record) -> Path | None:
+        """Return the plain file of our version, if an entry with `dedupe` shares it. Blocks."""
+        source = self.source_of(ours)
+        if source is None or source not in self.shared_paths(Slot.of(ours.key)):
+            return None
+        return source if source.is_file() and not source.is_symlink() else None
+
     def chunks_of(self, record: Record) -> Chunks | None:
         """Return a reader of a version that we hold. Blocks."""
         store = self._engine.store
         manifest = store.manifest_of(record)
         return None if manifest is None else Chunks(manifest, partial(store.read_chunk, record.root))
+
+    def is_published(self, slot: Slot) -> bool:
+        """Return whether a user's file at a slot's path would be published as that kind."""
+        target = self.real / slot.path
+        return any(
+            share.kind == slot.kind and self._selections[share].selects(str(target.relative_to(top)))
+            for top, share in self._shares or ()
+            if target.is_relative_to(top)
+        )
 
     def is_mirrored(self, slot: Slot) -> bool:
         """Return whether a slot's path is in a folder that this node mirrors."""

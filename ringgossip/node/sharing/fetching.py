@@ -30,8 +30,7 @@ from ringgossip.errors import OperationFailed
 from ringgossip.folders.sharing.folders import is_one_version
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.sharing.rsync import Remote, Rsync, Tree, parse_listing
-from ringgossip.node.sharing.scanning import selection_of
-from ringgossip.node.sharing.selection import RESERVED
+from ringgossip.node.sharing.selection import RESERVED, selection_of
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.storage.files.disk import exchange
 from ringgossip.storage.files.folders import remove_all

@@ -24,10 +24,8 @@ from ringgossip.folders.sharing.settling import PublishedFile, Settling
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
-from ringgossip.node.sharing.renamed_games import RenamedGames
-from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.node.sharing.selection import selection_of
 from ringgossip.node.sharing.undated import undated
-from ringgossip.problems import Problem
 from ringgossip.storage.published.sources import is_missing
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
@@ -44,18 +42,11 @@ class SharedNames:
         self.records = ShareRecords(share, engine.core)
         self.mirror = self.records.mirror
         self.absences = self.mirror.absences
-        self.renamed_games = RenamedGames(
-            share=share, engine=engine, records=self.records, withdraw=self._withdraw
-        )
         self._engine = engine
         self._publisher = publisher
         self._survey_at = -math.inf
         self._merging: list[str] = []
         self._tight: list[Path] = []  # our folder, while the store keeps none of its files open
-
-    def problems(self) -> list[Problem]:
-        """Return the warnings about files that do not count, or may count twice."""
-        return [*self.records.problems(), *self.renamed_games.problems()]
 
     async def first_scan(
         self, settling: Settling, found: Mapping[str, Signature], now: float
@@ -126,7 +117,7 @@ class SharedNames:
         self.records.accept_overrides(settling)
         self.records.forget_changed_leftovers(settling)
         for key, new in self.records.take_renamed(settling.renames):
-            nursery.start_soon(self._withdraw, key, new)
+            nursery.start_soon(withdraw_renamed, self._publisher, key, new)
 
     async def follow_deletions(
         self, settling: Settling, absent: list[str], workers: Workers, saves: Saves | None
@@ -183,13 +174,15 @@ class SharedNames:
                 left.append(record)
         return left
 
-    async def _withdraw(self, key: ArtifactKey, new: str) -> None:
-        try:
-            await self._publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT, renamed=True)
-        except (OperationFailed, StoreError, TimedOut) as error:
-            log.warning("%s was renamed to %s, but is still listed: %s", key.text, new, error)
-        else:
-            log.info("%s is withdrawn: it was renamed to %s", key.text, new)
+
+async def withdraw_renamed(publisher: Publisher, key: ArtifactKey, new: str) -> None:
+    """Withdraw the old name of a renamed file, and log the outcome."""
+    try:
+        await publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT, renamed=True)
+    except (OperationFailed, StoreError, TimedOut) as error:
+        log.warning("%s was renamed to %s, but is still listed: %s", key.text, new, error)
+    else:
+        log.info("%s is withdrawn: it was renamed to %s", key.text, new)
 
 
 def _selected(share: ShareFolder, names: Iterable[str]) -> list[str]:

@@ -1,151 +1,99 @@
-"""Follow a file of games that was renamed in its shared folder, so that its games are delivered once.
+"""Search all shared folders of a kind for the successors of the names of games that have lost their files.
 
-Programs write their last games just before the rename, so only the inode is the same, and a new file often
-gets the inode of a deleted one. The inode therefore only names a candidate, which `same_games.py` verifies.
-A rotation may also copy JSON Lines and then truncate them, as logrotate's `copytruncate` does. So JSON Lines
-to which no inode leads are looked for by their bytes. Once another node holds the new name, the old name
+`folders/sharing/successors.py` has the rule. A search begins when a scan misses a file, or finds another in
+its place, and at a start for each listed name that no entry has found. The index knows the inode from which
+the name's last version was read, so it makes no difference whether the peer has seen the rename.
 
-- is withdrawn, if that node stays, and the new name has every game that the old one ever stood for;
-- else stays listed, so that its games keep their copies, and is marked as renamed. That ends only its
-  deliveries, until it gets a new version.
-
-If the comparison leaves a doubt, both names are delivered, and `status` warns.
+A file with that inode is tried first, and then the new files with a common fingerprint. Both are only
+candidates, which `same_games.py` compares once they are published. `old_names.py` then ends the name.
 """
 
 import math
-import os
 import shlex
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
-from heapq import nlargest
+from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
 from ringgossip._base.bounded import put_newest
-from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.folders.sharing.records import ShareRecords
-from ringgossip.folders.sharing.renames import InodeRenames, has_earlier_files, likely_files
 from ringgossip.folders.sharing.settling import Settling
+from ringgossip.folders.sharing.successors import (
+    NEW_SECONDS,
+    Ending,
+    NewFiles,
+    Period,
+    Verdict,
+    begins_file,
+    ending,
+    may_be_same_file,
+)
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
-from ringgossip.node.sharing.same_games import Verdict, compare, find_lines
+from ringgossip.node.publisher import Publisher
+from ringgossip.node.sharing.game_files import Inodes, Loss, inodes_in, loss_of
+from ringgossip.node.sharing.old_names import OldNames, Rename
+from ringgossip.node.sharing.same_games import compare, fingerprints
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.replicas.copies import Purpose
-from ringgossip.storage.published.sources import is_missing
+from ringgossip.storage.index.lost_files import LostFile
 
 _POLL_INTERVAL: Final = 0.5
-_PASSING_SECONDS: Final = 10.0  # A holder also keeps a superseded version while a peer downloads it.
-_FLUSH_SECONDS: Final = 3.0  # A stop waits this long at most: no data depends on it.
-_MAX_GROWN: Final = 32  # Only the files published last may have been written while no peer ran.
-_MAX_TRIED: Final = 1024  # files whose first chunk one scan reads, in search of copies
+_POLLED_PER_SECOND: Final = 5000
+_FLUSH_POLL: Final = 0.05
+_FLUSH_SECONDS: Final = 3.0  # A stop waits this long at most: the next start goes on with the rest.
+_MAX_SEARCH_SECONDS: Final = 3600.0  # A file that might be a successor may never become publishable.
+_MAX_CANDIDATES: Final = 8  # for one name; thousands of results may begin with the same line
 _MAX_WARNINGS: Final = 5
+_BATCH: Final = 256
+
+_T = TypeVar("_T")
+
+
+@dataclass(slots=True)
+class _Search:
+    """One name that may have lost its file."""
+
+    lost: Period | None  # None if that was long ago, so that no file is new
+    began: float
+    known_copy: str = ""  # the successor that an earlier run of the peer has found
+    loss: Loss | None = None  # None until the disk has confirmed it
+    fingerprints: Sequence[Hashable] | None = None
+    ruled_out: dict[str, bytes] = field(default_factory=dict)  # the candidates, each with its compared root
 
 
 class RenamedGames:
-    """Follows the files of one `share:` entry of games by their inodes."""
+    """Follows the files of all `share:` entries of one kind."""
 
-    def __init__(
-        self,
-        *,
-        share: ShareFolder,
-        engine: Engine,
-        records: ShareRecords,
-        withdraw: Callable[[ArtifactKey, str], Awaitable[None]],
-    ) -> None:
-        self._share = share
+    def __init__(self, kind: str, engine: Engine, publisher: Publisher) -> None:
+        self._kind = kind
         self._engine = engine
-        self._records = records
-        self._withdraw = withdraw
-        self._renames = InodeRenames()
-        self._found: dict[str, Signature] = {}
-        self._recent: dict[str, None] = {}  # the files that changed last: a copy is among them
-        self.is_of_another_entry: Callable[[str], bool] = lambda _: False  # The file exists, unselected.
-        self._is_first_scan = True
+        self._query = engine.core.query
+        self._rows = engine.store.lost_files
+        self._thread = engine.pools.for_folder()[0]
+        self._old_names = OldNames(engine, publisher, self._search)
+        self._entries: dict[ShareFolder, Settling] = {}
+        self._inodes: dict[ShareFolder, Inodes] = {}  # of the entries that have had their first scan
+        self._new = NewFiles()
+        self._may_have_returned: dict[Record, int | None] = {}  # new files, each with its inode
+        self._searches: dict[str, _Search] = {}
         self._doubts: dict[Record, str] = {}  # the last version of an old name -> the new name
-        self._following: set[str] = set()
-        self._flush_until = -math.inf
-        self._comparing = trio.Lock()
-
-    async def scanned(
-        self,
-        found: Mapping[str, Signature],
-        gone: Collection[str],
-        settling: Settling,
-        workers: Workers,
-        nursery: trio.Nursery,
-    ) -> None:
-        """Process a scan, which may be partial, before its files are published."""
-        before = self._found
-        # The signature of a database with a WAL has no real inode.
-        changed = [name for name in found if name not in before or before[name].inode != found[name].inode]
-        inodes = await workers.call(partial(_inodes, self._share.folder, changed)) if changed else {}
-        if self._is_first_scan:
-            self._is_first_scan = False
-            gone = await self._note_renames_before_start(found, inodes, workers)
-        written = (name for name in found if before.get(name) != found[name])
-        for name in reversed(nlargest(_MAX_TRIED, written, key=lambda name: found[name].ctime)):
-            put_newest(self._recent, name, None, _MAX_TRIED)
-        self._found.update(found)
-        for name in gone:
-            self._found.pop(name, None)
-            self._recent.pop(name, None)
-        # A file may be rotated between its snapshot and the signing, which waits for seconds after a start.
-        # Only then is the last version of its old name known.
-        publishing = settling.busy_and_gone(found, gone)
-        self._renames.scanned(gone, inodes, publishing)
-        await self._follow_copies(self._found, settling.refused, workers)
-        for old in sorted(self._renames.pending.keys() - self._following - publishing):
-            self._following.add(old)
-            nursery.start_soon(self._follow, old)
-
-    @property
-    def needs_scans(self) -> bool:
-        """Whether an old name has yet to end, or its file to be found."""
-        return self._renames.is_following
-
-    async def _follow_copies(
-        self, found: Mapping[str, Signature], refused: Collection[str], workers: Workers
-    ) -> None:
-        for old, new in list(self._renames.pending.items()):
-            if new in refused and (record := self._records.listed(old)) and record.is_jsonl:
-                self._renames.rule_out(old)  # It was compressed, or another file has got the inode.
-        gone = (self._records.listed(old) for old in self._renames.without_successor() if old not in found)
-        lost = [record for record in gone if record and record.is_jsonl and not record.life.renamed]
-        lost = [record for record in lost if not record.life.has_offloaded_games]
-        if not lost:
-            return
-        lost = nlargest(_MAX_TRIED, lost, key=lambda record: record.life.modified_ns)
-        listed = {name: self._records.listed(name) for name in self._recent if name not in refused}
-        files = {name: found[name] for name, record in listed.items() if record is None or record.is_jsonl}
-        unpublished = {name for name in files if listed[name] is None}
-        find = partial(
-            find_lines, unpublished=unpublished, folder=self._share.folder, store=self._engine.store
-        )
-        for record in lost:
-            names = likely_files(record, files, max(1, _MAX_TRIED // len(lost)))
-            if names and (copy := await workers.call(partial(find, record, names))):
-                self._renames.copied(record.name, copy)
-
-    async def flush(self, scan_now: Callable[[], None]) -> None:
-        """Wait briefly until the old names have ended. A job often renames its file just before it stops."""
-        self._flush_until = trio.current_time() + _FLUSH_SECONDS
-        with trio.move_on_at(self._flush_until):
-            while self._renames.pending:
-                scan_now()
-                await trio.sleep(_POLL_INTERVAL)
+        self._has_checked_start = False
+        self._has_news = False  # since the last round began
+        self._is_searching = False
+        self._wake = trio.Event()
 
     def problems(self) -> Iterator[Problem]:
         """Yield a warning for each rename that could not be verified."""
         for before, new in self._doubts.items():
-            if self._records.listed(before.name) == before and self._records.listed(new) is not None:
+            if self.current(before.name) == before and self.current(new) is not None:
                 yield problem(
                     "games_continued",
                     f"{before.key.text} appears to have been renamed to {new}, but that could not be "
@@ -154,128 +102,255 @@ class RenamedGames:
                     f"{shlex.quote(before.key.text)}`, and delete its delivered files",
                 )
 
-    async def _note_renames_before_start(
-        self, found: Mapping[str, Signature], inodes: Mapping[str, int], workers: Workers
-    ) -> list[str]:
-        """Return our missing files, and find the inode that each had. Only that of a database is stored."""
-        core = self._engine.core
-        ours = [record for record in core.query.listed(self._share.kind) if record.origin == core.name]
-        unfound = (
-            record
-            for record in ours
-            if record.name not in found and not self.is_of_another_entry(record.name)
-        )
-        missing = [record for record in unfound if not record.life.renamed]
-        missing.sort(key=lambda record: -record.life.published_at)
-        by_mtime: dict[int, dict[str, Signature]] = {}  # Files of one clock tick share it.
-        for name, file in found.items():
-            by_mtime.setdefault(file.mtime, {})[name] = file
-        for number, record in enumerate(missing):
-            is_recent = number < _MAX_GROWN
-            files = found if is_recent and record.is_jsonl else by_mtime.get(record.life.modified_ns, {})
-            inode = next(map(inodes.get, likely_files(record, files, 1)), None)
-            if is_recent and not record.is_jsonl:
-                with suppress(StoreError):
-                    sample = await workers.call(partial(self._engine.store.sample_of, record))
-                    inode = sample.inode if sample.inode in inodes.values() else inode
-            if inode is not None and await workers.call(partial(self._has_left_folder, record.name)):
-                self._renames.had_inode(record.name, inode)
-        return [record.name for record in missing]
+    def current(self, name: str) -> Record | None:
+        """Return our version of a name that readers get."""
+        key = ArtifactKey(self._kind, self._engine.core.name, name)
+        return self._query.record(key) if self._query.is_current_name(key) else None
 
-    def _has_left_folder(self, name: str) -> bool:
-        path = str(self._share.folder.absolute() / name)
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def add_entry(self, settling: Settling) -> None:
+        """Follow an entry, before its first scan."""
+        self._entries[settling.share] = settling
+
+    async def scanned(
+        self, settling: Settling, found: Mapping[str, Signature], gone: Collection[str], workers: Workers
+    ) -> None:
+        """Process a scan, which may be partial, before `settling` does."""
+        share, seen = settling.share, settling.seen
+        known = self._inodes.get(share, Inodes())
+        # The signature of a database with a WAL has no real inode.
+        changed = [
+            name
+            for name, signature in found.items()
+            if name not in known or name not in seen or seen[name].signature.inode != signature.inode
+        ]
+        inodes = await workers.call(partial(inodes_in, share.folder, changed)) if changed else {}
+        back = [name for name in inodes if name not in known and self._is_followed(name)]
+        for name in (*known.update(inodes, gone), *back):
+            self._search(name)
+        if share not in self._inodes:
+            self._inodes[share] = known
+            self._note_news()
+
+    def published(self, share: ShareFolder, before: Record | None, record: Record) -> None:
+        """Note that a file was read. `before` was `current` then, and is `record` if nothing has changed."""
+        name, now = record.name, trio.current_time()
+        seen = self._entries[share].seen.get(name)
+        if before == record:
+            if seen is not None and seen.done is None:  # It may be back, as after its disk was unmounted.
+                self._store(partial(self._rows.forget, self._kind, [name]))
+        elif begins_file(before, record):
+            self._new.add(name, Period(now if seen is None else seen.changed_at, now))
+            self._may_have_returned[record] = self._inodes[share].of(name)
+        else:
+            self._new.grown(name)
+        if self._searches or self._new:
+            self._note_news()
+
+    def _search(self, name: str) -> None:
+        now = trio.current_time()
+        earlier = self._searches.get(name)
+        start = earlier.lost.start if earlier is not None and earlier.lost and earlier.loss else now
+        verified = self._old_names.pending.pop(name, None)
+        known_copy = "" if verified is None else verified.after.name
+        self._searches[name] = _Search(Period(start, now), now, known_copy)
+        self._note_news()
+
+    def _is_followed(self, name: str) -> bool:
+        return name in self._searches or name in self._old_names.pending
+
+    def _note_news(self) -> None:
+        self._has_news = True
+        self._wake.set()
+
+    async def flush(self) -> None:
+        """Wait briefly until the old names have ended. A job often renames its file just before it stops."""
+        self._old_names.stopping_until = trio.current_time() + _FLUSH_SECONDS
+        with trio.move_on_after(_FLUSH_SECONDS):
+            while self._old_names.pending or self._is_searching or (self._searches and self._has_news):
+                await trio.sleep(_FLUSH_POLL)
+
+    # --- the rounds -------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Search, and end names, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._old_names.run)
+            while True:
+                if not (self._has_news or self._searches or self._new):
+                    self._wake = trio.Event()
+                    await self._wake.wait()
+                self._has_news, self._is_searching = False, True
+                await self._round()
+                self._is_searching = False
+                await trio.sleep(max(_POLL_INTERVAL, len(self._searches) / _POLLED_PER_SECOND))
+
+    async def _round(self) -> None:
+        if not self._has_checked_start and len(self._inodes) == len(self._entries):
+            await self._search_since_last_run()
+            self._has_checked_start = True
+        await self._search_for_returned()
+        published_until = self._published_until() if self._searches else -math.inf
+        searches = await self._confirm_losses()
+        # A renamed file is claimed by its own old name before an equal, deleted one can claim it.
+        for attempt in (self._try_same_file, self._try_copies):
+            for number, (search, loss) in enumerate(searches, 1):
+                if number % _BATCH == 0:
+                    await trio.lowlevel.checkpoint()
+                if self._searches.get(loss.record.name) is search:
+                    await attempt(search, loss)
+        self._give_up(searches, published_until)
+        if self._has_checked_start:
+            starts = (search.lost.start for search in self._searches.values() if search.lost)
+            self._new.expire(min(starts, default=trio.current_time()))
+
+    def _published_until(self) -> float:
+        """Return the time up to which all files that the scans have found are published."""
+        waiting = (since for settling in self._entries.values() for _, since in settling.changes())
+        return min(waiting, default=trio.current_time())
+
+    async def _search_since_last_run(self) -> None:
+        """Begin a search for each listed name that no entry has found, unless it was deleted earlier."""
+        rows: dict[str, LostFile] = {}
         with suppress(StoreError):
-            return self._engine.store.source_of(self._share.kind, name) == path and _is_missing_or_empty(path)
-        return False
+            rows = await self._thread.call(partial(self._rows.of_kind, self._kind))
+        now = trio.current_time()
+        for number, record in enumerate(list(self._query.listed(self._kind)), 1):
+            if number % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+            name = record.name
+            if record.origin != self._engine.core.name or record.life.renamed or self._path_of(name):
+                continue
+            row = rows.pop(name, None)
+            if row is None or row.root != record.root:
+                self._searches.setdefault(name, _Search(Period(-math.inf, now), now))
+            elif row.successor:
+                self._searches.setdefault(name, _Search(None, now, row.successor))
+        if rows:
+            self._store(partial(self._rows.forget, self._kind, rows))
 
-    async def _follow(self, old: str) -> None:
-        try:
-            new = self._renames.pending.get(old)
-            is_decided = new is not None and await self._try_to_end(old, new)
-            if is_decided and self._renames.pending.get(old) == new:  # The name may have rotated again.
-                self._renames.forget(old)
-        finally:
-            self._following.remove(old)
+    async def _search_for_returned(self) -> None:
+        """A file may return under another name long after it has left, or be found late by a slow poll."""
+        files, self._may_have_returned = self._may_have_returned, {}
+        with suppress(StoreError):
+            for name in await self._thread.call(partial(self._rows.earlier_names, files)) if files else ():
+                if not self._is_followed(name):
+                    self._searches[name] = _Search(None, trio.current_time())
 
-    async def _try_to_end(self, old: str, new: str) -> bool:
-        """Return False if the next scan should try again."""
-        before = self._records.listed(old)
-        after = self._records.listed(new)
-        if before is None or before.life.renamed:
-            return True
-        if after is None or after.life.renamed:
-            return False
-        is_earlier = after.life.published_at < before.life.published_at
-        if is_earlier and after.life.modified_ns <= before.life.modified_ns and after.root != before.root:
-            # Either `before` is of the next file already, or `after` of the file which the rename replaced.
-            return self._is_reused(old) and before.life.modified_ns > self._found[new].mtime
-        match verdict := await self._verify(before, after):
-            case Verdict.OTHER_FILE:
-                if self._is_current(before, after):
-                    self._renames.rule_out(old)
-                return False
-            case Verdict.UNKNOWN:
-                put_newest(self._doubts, before, new, _MAX_WARNINGS)
-                return self._is_current(before, after)
-            case _:
-                return await self._end_when_safe(before, after, verdict)
+    async def _confirm_losses(self) -> list[tuple[_Search, Loss]]:
+        """Drop the searches of names that have their files; return those of the others that can go on."""
+        ready, unconfirmed = [], {}
+        for number, (name, search) in enumerate(list(self._searches.items()), 1):
+            if number % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+            # A file may be rotated between its snapshot and the signing, which waits after a start.
+            if self._searches.get(name) is not search or self._is_being_published(name):
+                continue
+            if (record := self.current(name)) is None:
+                del self._searches[name]
+            elif search.loss is not None and search.loss.record == record:
+                ready.append((search, search.loss))
+            else:
+                unconfirmed[record] = search
+        check = partial(loss_of, shares=self._engine.config.share, store=self._engine.store)
+        for record, loss in (await self._for_each(check, list(unconfirmed))).items():
+            search = unconfirmed[record]
+            search.loss, search.fingerprints, search.ruled_out = loss, None, {}
+            if loss is not None:
+                ready.append((search, loss))
+            elif self._searches.get(record.name) is search:
+                del self._searches[record.name]
+        return ready
 
-    async def _end_when_safe(self, before: Record, after: Record, verdict: Verdict) -> bool:
-        """Return False if the comparison became outdated first."""
-        query = self._engine.core.query
-        passing_until = trio.current_time() + _PASSING_SECONDS
-        while self._is_current(before, after):
-            is_safe = query.is_safe(after, Purpose.DELETED_FILE)
-            may_withdraw = verdict is Verdict.HAS_ALL_GAMES and not self._has_other_files(before)
-            # What a holder keeps beside the last version may be an earlier file that we have forgotten.
-            if is_safe and may_withdraw and not query.has_kept_versions(before.key.hash):
-                await self._withdraw(before.key, after.name)
-                return True
-            # The mark removes no copy, so a holder that is leaving will do. It may be the trainer.
-            is_held = is_safe or bool(query.confirmed_holders(after))
-            is_overdue = trio.current_time() >= passing_until or trio.current_time() < self._flush_until
-            if is_held and (is_overdue or not may_withdraw):
-                self._engine.perform(self._engine.core.mark_renamed(before, trio.current_time()))
-            await trio.sleep(_POLL_INTERVAL)
-        is_ended = not query.is_current_name(before.key)
-        if is_ended:
-            log.info("%s is no longer delivered: it was renamed to %s", before.key.text, after.name)
-        return is_ended
+    def _is_being_published(self, name: str) -> bool:
+        return any(name in entry.seen and entry.seen[name].busy for entry in self._entries.values())
 
-    def _is_reused(self, name: str) -> bool:
-        return name in self._found
+    def _give_up(self, searches: list[tuple[_Search, Loss]], published_until: float) -> None:
+        """Take those files as deleted for which all possible successors have been tried."""
+        horizon = max(published_until - NEW_SECONDS, trio.current_time() - _MAX_SEARCH_SECONDS)
+        deleted = {}
+        for search, loss in searches:
+            if search.began < horizon and self._searches.get(loss.record.name) is search:
+                del self._searches[loss.record.name]
+                # A file that is only excluded may get another name from the next change of settings.
+                if not loss.is_in_place:
+                    deleted[loss.record] = loss.inode
+        if deleted:
+            self._store(partial(self._rows.put, deleted))
 
-    def _has_other_files(self, record: Record) -> bool:
-        held = self._engine.core.query.held_of(record.key)
-        return self._is_reused(record.name) or has_earlier_files(record, held)
+    # --- candidates -------------------------------------------------------------------------------
 
-    def _is_current(self, before: Record, after: Record) -> bool:
-        """Return whether the comparison of these versions still holds for their names."""
-        if (
-            self._renames.pending.get(before.name) != after.name
-            or self._records.listed(before.name) != before
-        ):
-            return False
-        newest = self._records.listed(after.name)
-        return newest is not None and not newest.life.renamed and not descent(after, newest).may_lack_data
+    async def _try_same_file(self, search: _Search, loss: Loss) -> None:
+        before = loss.record
+        for name in [name for inodes in self._inodes.values() for name in inodes.names_of(loss.inode)]:
+            after = self._untried(search, name)
+            if after is None or name == before.name or not may_be_same_file(before, after):
+                continue
+            # After `mv games.1 games.2`, the version of `games.2` is at first that of the replaced file.
+            inode_of = partial(self._engine.store.source_inode, after)
+            if after.root == before.root or await self._thread.call(inode_of) == loss.inode:
+                await self._try(search, before, after, is_same_file=True)
 
-    async def _verify(self, before: Record, after: Record) -> Verdict:
+    async def _try_copies(self, search: _Search, loss: Loss) -> None:
+        before = loss.record
+        names = [search.known_copy] if search.known_copy else []
+        if search.lost and self._new and not loss.is_in_place and not before.life.has_offloaded_games:
+            read = partial(fingerprints, store=self._engine.store)
+            if search.fingerprints is None:
+                search.fingerprints = await self._thread.call(partial(read, before))
+            unread, self._new.unread = list(filter(None, map(self.current, self._new.unread))), {}
+            for record, found in (await self._for_each(read, unread)).items():
+                self._new.set_fingerprints(record.name, found)
+            names += islice(
+                self._new.candidates(before.name, search.lost, search.fingerprints), _MAX_CANDIDATES
+            )
+        for name in names:
+            if (after := self._untried(search, name)) is not None:
+                await self._try(search, before, after, is_same_file=False)
+
+    def _untried(self, search: _Search, name: str) -> Record | None:
+        record = self.current(name)
+        return None if record is None or search.ruled_out.get(name) == record.root else record
+
+    async def _try(self, search: _Search, before: Record, after: Record, *, is_same_file: bool) -> None:
+        """Compare a candidate, and end the search if it may be the successor."""
+        file = self._path_of(after.name)
+        if file is None or self._searches.get(before.name) is not search:
+            return
+        outcome = ending(await self._verify(before, after, file), is_same_file=is_same_file)
+        if self._searches.get(before.name) is not search:
+            return  # The name has changed again meanwhile.
+        if outcome in (Ending.NONE, Ending.WARN):
+            search.ruled_out[after.name] = after.root
+            if outcome is Ending.WARN:
+                put_newest(self._doubts, before, after.name, _MAX_WARNINGS)
+            return
+        del self._searches[before.name]
+        self._new.discard(after.name)
+        if not is_same_file:
+            self._store(partial(self._rows.put, {before: None}, after.name))
+        may_withdraw = outcome is Ending.WITHDRAW and self._path_of(before.name) is None
+        self._old_names.add(Rename(before, after, may_withdraw, trio.current_time()))
+
+    async def _verify(self, before: Record, after: Record, file: Path) -> Verdict:
+        if before.root == after.root:
+            return Verdict.HAS_ALL_GAMES
         engine = self._engine
-        stop = engine.copies.stop.is_set
-        job = partial(compare, before, after, folder=self._share.folder, store=engine.store, stop=stop)
-        async with self._comparing:
-            return await engine.pools.copiers.call(job)
+        job = partial(compare, before, after, file=file, store=engine.store, stop=engine.copies.stop.is_set)
+        return await engine.pools.copiers.call(job)
 
+    def _path_of(self, name: str) -> Path | None:
+        """Return the file that the scans have found for a name."""
+        return next((share.folder / name for share, inodes in self._inodes.items() if name in inodes), None)
 
-def _is_missing_or_empty(path: str) -> bool:
-    with suppress(OSError):
-        return not Path(path).stat().st_size
-    return is_missing(path)
+    async def _for_each(self, read: Callable[[Record], _T], records: list[Record]) -> dict[Record, _T]:
+        """Call a blocking function for each version, in jobs that are short enough for a stop."""
+        results: list[_T] = []
+        for start in range(0, len(records), _BATCH):
+            results += await self._thread.call(partial(list, map(read, records[start : start + _BATCH])))
+        return dict(zip(records, results, strict=True))
 
-
-def _inodes(folder: Path, names: Iterable[str]) -> dict[str, int]:
-    inodes = {}
-    for name in names:
-        with suppress(OSError):
-            inodes[name] = os.lstat(f"{folder}/{name}").st_ino
-    return inodes
+    def _store(self, write: Callable[[], None]) -> None:
+        """A lost row only means that the name is searched for again after a restart."""
+        self._engine.pools.index.submit(write, lambda _: None, lambda _: None)

@@ -1,21 +1,18 @@
 """Compare two of our versions, to find out whether one is the other's file of games under a new name."""
 
-import os
 import sqlite3
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Hashable
 from contextlib import suppress
-from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
-from ringgossip._base.descriptors import open_fd
 from ringgossip.collecting.containment import Version, missing_game
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.descent import has_fewer_games
 from ringgossip.content.kinds.jsonl import SKIPPED_BYTES
-from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
+from ringgossip.folders.sharing.successors import Verdict
 from ringgossip.protocol.catalog.delivered import Content
 from ringgossip.storage.delivery.contents import begins_with
 from ringgossip.storage.snapshots.samples import Overlap, open_copy, overlap, overlap_of_copies
@@ -24,53 +21,33 @@ from ringgossip.storage.store import Store
 _UNREADABLE: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
 
 
-class Verdict(Enum):
-    """What the file under the new name is."""
-
-    OTHER_FILE = auto()
-    HAS_ALL_GAMES = auto()  # Each game was compared.
-    CLEANED_UP = auto()  # the same database, less old games that its program deleted
-    UNKNOWN = auto()
-
-
-def compare(
-    before: Record, after: Record, *, folder: Path, store: Store, stop: Callable[[], bool]
-) -> Verdict:
-    """Compare the last version of the old name with a version of the new one. Blocks."""
-    if before.root == after.root:
-        return Verdict.HAS_ALL_GAMES
+def compare(before: Record, after: Record, *, file: Path, store: Store, stop: Callable[[], bool]) -> Verdict:
+    """Compare the last version of the old name with a version of the new one, at `file`. Blocks."""
     if before.is_jsonl != after.is_jsonl:
         return Verdict.OTHER_FILE
     try:
         if before.is_jsonl:
-            return _compare_lines(before, after, folder / after.name)
+            return _compare_lines(before, after, file)
         return _compare_databases(before, after, store, stop)
     except _UNREADABLE:
         return Verdict.OTHER_FILE if has_fewer_games(before, after) else Verdict.UNKNOWN
 
 
-def find_lines(
-    record: Record, names: Sequence[str], *, unpublished: Container[str], folder: Path, store: Store
-) -> str | None:
-    """Return the first of these files that begins with a version of JSON Lines. Blocks."""
-    manifest = None
+def fingerprints(record: Record, *, store: Store) -> list[Hashable]:
+    """Return what a copy of our version would have too, the most specific first. Blocks.
+
+    Those after the root also fit a copy that has grown. All files of a program may begin with one header
+    line, so longer beginnings come before the first line.
+    """
+    found: list[Hashable] = [(record.root, record.life.modified_ns), record.root]
     with suppress(StoreError):
-        manifest = store.manifest_of(record)
-    start = _start(record)
-    for name in names if manifest else names[:1]:  # Without the manifest, each try reads a whole file.
-        with suppress(*_UNREADABLE):
-            if name in unpublished and not store.has_lines(folder / name, name):
-                continue  # Closing a database would drop the locks of a program that embeds this peer.
-            may_match = manifest is None or _has_first_chunk(folder / name, manifest, start)
-            if may_match and begins_with(folder / name, Content.of(record), start):
-                return name
-    return None
-
-
-def _has_first_chunk(file: Path, manifest: Manifest, start: int) -> bool:
-    with open_fd(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY) as fd:
-        chunk = os.pread(fd, min(manifest.size, manifest.chunk_size), start)
-    return hash_bytes(chunk) == manifest.chunk_hash(0)
+        if not record.is_jsonl:
+            return [*found, *store.sample_of(record).oldest_rows()]
+        if record.size >= record.chunk_size and (manifest := store.manifest_of(record)) is not None:
+            found.append(manifest.chunk_hash(0))  # On a full disk, the bytes have gone with the file.
+        lines = bytes(store.read_chunk(record.root, 0)).splitlines()
+        found += [hash_bytes(b"".join(lines[:count])) for count in (8, 2, 1)]
+    return found
 
 
 def _start(record: Record) -> int:

@@ -18,7 +18,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format, read_form
 from ringgossip.node.sharing.listing import Listing, parent_of
-from ringgossip.node.sharing.scanning import Findings, OddGames, scan_folder, selection_of
+from ringgossip.node.sharing.scanning import Findings, OddGames, scan_folder
+from ringgossip.node.sharing.selection import selection_of
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER
 from ringgossip.node.sharing.whole_folders import FoundFolders

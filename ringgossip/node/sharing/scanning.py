@@ -10,7 +10,6 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -18,9 +17,8 @@ from typing import Any, Final
 from ringgossip._base.descriptors import open_fd
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
-from ringgossip.filters import Globs
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.selection import Selection
+from ringgossip.node.sharing.selection import Selection, selection_of
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, JOURNALS, with_journal
@@ -42,16 +40,6 @@ class OddGames:
 
 def reason(error: OSError | RuntimeError) -> str:
     return str(getattr(error, "strerror", None) or error)
-
-
-def selection_of(share: ShareFolder) -> Selection:
-    """Return the compiled patterns of a `share:` entry."""
-    return _compiled(share.match, share.exclude)
-
-
-@lru_cache(maxsize=256)  # Each scan needs them, and compiling takes longer than scanning a small folder.
-def _compiled(match: Globs, exclude: tuple[str, ...]) -> Selection:
-    return Selection(match, exclude)
 
 
 def shared_as(shares: Iterable[ShareFolder], kind: str, path: Path) -> dict[str, Any]:

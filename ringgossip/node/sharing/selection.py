@@ -4,13 +4,17 @@
 without, like a temporary name, applies to a name at any depth. Scans do not enter an excluded folder.
 """
 
+import os
 import re
 from collections.abc import Iterable
 from fnmatch import translate
+from functools import lru_cache
+from pathlib import Path
 from typing import Final
 
+from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
-from ringgossip.filters import Globs, globs_of
+from ringgossip.filters import Exclusions, Globs, globs_of
 
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
 # Names of the file system itself. NFS and FUSE rename a file that is deleted while it is open.
@@ -44,18 +48,17 @@ class Selection:
     def __init__(self, match: Globs, exclude: Iterable[str] = ()) -> None:
         globs = globs_of(match)
         temporary = [name for name, mark in TEMPORARY.items() if not any(mark in glob for glob in globs)]
-        excluded = [pattern.removesuffix("/") for pattern in exclude]
-        # As in rsync and git, a leading `**/` also stands for no folder at all.
-        excluded += [pattern.removeprefix("**") for pattern in excluded if pattern.startswith("**/")]
-        patterns = [f"{RESERVED}*", *_OF_THE_SYSTEM, *temporary, *excluded]
+        self._ignored = Exclusions([f"{RESERVED}*", *_OF_THE_SYSTEM, *temporary, *exclude])
         self._match = re.compile("|".join(map(translate, globs))).match
         self._prefixes = [re.split(r"[*?[]", glob)[0] for glob in globs]
-        self._by_name = re.compile("|".join(translate(one) for one in patterns if "/" not in one)).match
-        self._by_path = [re.compile(translate(one.removeprefix("/"))).match for one in patterns if "/" in one]
 
     def matches(self, path: str) -> bool:
         """Return whether `match:` fits the path."""
         return self._match(path) is not None
+
+    def selects(self, path: str) -> bool:
+        """Return whether a file at this path is published."""
+        return self.matches(path) and not self.ignores_any(path)
 
     def may_match_below(self, folder: str) -> bool:
         """Return whether `match:` could fit a path in this folder."""
@@ -63,10 +66,28 @@ class Selection:
 
     def ignores(self, path: str) -> bool:
         """Return whether this entry is excluded or temporary. Does not check the folders above it."""
-        return bool(self._by_name(path.rpartition("/")[2])) or any(fits(path) for fits in self._by_path)
+        return self._ignored.has(path)
 
     def ignores_any(self, path: str) -> bool:
         """Return whether this entry, or a folder above it, is excluded or temporary."""
-        while path and not self.ignores(path):
-            path = path.rpartition("/")[0]
-        return bool(path)
+        return self._ignored.covers(path)
+
+
+def selection_of(share: ShareFolder) -> Selection:
+    """Return the compiled patterns of a `share:` entry."""
+    return _compiled(share.match, share.exclude)
+
+
+@lru_cache(maxsize=256)  # Each scan needs them, and compiling takes longer than scanning a small folder.
+def _compiled(match: Globs, exclude: tuple[str, ...]) -> Selection:
+    return Selection(match, exclude)
+
+
+def shared_names(shares: Iterable[ShareFolder], kind: str, file: Path) -> list[str]:
+    """Return the names under which these entries publish a file. Blocks, to resolve its folder."""
+    real, names = Path(os.path.realpath(file.parent), file.name), []
+    for share in shares:
+        if share.kind == kind and real.is_relative_to(top := os.path.realpath(share.folder)):
+            path = str(real.relative_to(top))
+            names += [share.name_of(path)] if selection_of(share).selects(path) else []
+    return names

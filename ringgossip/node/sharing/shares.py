@@ -32,6 +32,7 @@ from ringgossip.node.sharing.dropped import DroppedFolders
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.folder_events import WatchBudget
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scans import needs_whole_scans
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
@@ -43,6 +44,7 @@ from ringgossip.protocol.core import Tell
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
 _UNATTENDED_POLL = 30.0
+_MIN_CHECK_SECONDS = 0.5  # for the replicas, even if the folders have used up a flush
 
 AnyFolder = SharedFolder | CommittedFolder  # Both have the methods that `drain`, `wait` and `expire` need.
 
@@ -61,6 +63,7 @@ class Shares:
         self._entries: dict[ShareFolder, Settling] = {}
         self._folders: dict[ShareFolder, SharedFolder] = {}
         self._trees: dict[Path, tuple[Tree, Workers]] = {}  # each with the thread that scans it
+        self._renames: dict[str, RenamedGames] = {}  # by kind
         self._watches = WatchBudget()
         self._committed: list[CommittedFolder] = []
         self._unattended: list[Path] = []
@@ -78,10 +81,12 @@ class Shares:
         found = [*self.dropped.problems(), *self.skipped.problems()]
         for share, folder in self._folders.items():
             names = self._names[share]
-            found += [*folder.departures.problems(), *names.problems(), *names.mirror.problems()]
+            found += [*folder.departures.problems(), *names.records.problems(), *names.mirror.problems()]
             if folder.attempts.copies is not None:
                 found += folder.attempts.copies.problems(folder.settling)
             found += () if folder.saves is None else guesses(share, folder.saves)
+        for renames in self._renames.values():
+            found += renames.problems()
         for mirror in self._committed:
             found += mirror.report.problems(trio.current_time())
         for path in self._unattended:
@@ -149,6 +154,18 @@ class Shares:
                 remedy,
             )
 
+    async def flush(self, deadline: float) -> list[str]:
+        """Publish all that programs have written; return the paths that are unpublished at `deadline`."""
+        unpublished = await flush_all(self.folders(), deadline)
+        written = self._deliveries.written_links
+        with (
+            trio.move_on_at(max(deadline, trio.current_time() + _MIN_CHECK_SECONDS)),
+            suppress(OperationFailed),
+        ):
+            if await written.flush():
+                unpublished = await flush_all(self.folders(), deadline)
+        return unpublished + written.unpublished()
+
     async def run(self) -> None:
         """Publish the finished files in the shared folders, until cancelled."""
         shares = self._engine.config.share
@@ -187,7 +204,7 @@ class Shares:
         scanners, readers, tiny = engine.pools.for_folder(
             0 if share.mirror and not KINDS[share.kind].has_games else FIRST_PASSES
         )
-        publish_tiny, sidecars = partial(self._publish, tiny, hold=share.hold), None
+        publish_tiny, sidecars = partial(self._publish, tiny, share=share), None
         if share.sidecars or share.mirrors_models:
             sidecars = Sidecars(share, engine, publish_tiny, scanners, self.skipped, self._deliveries.knows)
             nursery.start_soon(keep_running, f"sidecars in {share.folder}", sidecars.run)
@@ -198,7 +215,7 @@ class Shares:
                 sidecars.listen_to(tree)
         folder = self._folders[share] = SharedFolder(
             share,
-            publish=partial(self._publish, readers, hold=share.hold),
+            publish=partial(self._publish, readers, share=share),
             publish_tiny=publish_tiny,
             workers=scanners,
             tell=lambda event: engine.perform([Tell(event)]),
@@ -211,6 +228,7 @@ class Shares:
             sidecars=sidecars,
             others=self._entries.values(),
             tree=tree,
+            renames=self._renames_of(share, nursery),
             copies=SharedCopies(share, engine, self._deliveries.local_games) if share.dedupe else None,
         )
         self._entries[share] = folder.settling
@@ -218,6 +236,15 @@ class Shares:
         if share.fetch:
             fetched = FetchedFolder(share, engine.config.ssh, scanners, self.skipped)
             nursery.start_soon(keep_running, f"fetching {share.fetch}", fetched.run)
+
+    def _renames_of(self, share: ShareFolder, nursery: trio.Nursery) -> RenamedGames | None:
+        """Return what follows an entry's files of games. A file may move from one entry to another."""
+        if not KINDS[share.kind].has_games or share.as_:
+            return None
+        if share.kind not in self._renames:
+            renames = self._renames[share.kind] = RenamedGames(share.kind, self._engine, self._publisher)
+            nursery.start_soon(self._engine.faults.keep_running, f"renames of {share.kind}", renames.run)
+        return self._renames[share.kind]
 
     def _tree_of(self, folder: Path, thread: Workers, nursery: trio.Nursery) -> tuple[Tree, Workers]:
         """Return the tree of a folder and its thread, which is that of the folder's first entry."""
@@ -228,11 +255,21 @@ class Shares:
             self._trees[folder] = tree, thread
         return self._trees[folder]
 
-    async def _publish(self, readers: Workers, batch: Sequence[Publication], hold: bool) -> list[Outcome]:
+    async def _publish(
+        self, readers: Workers, batch: Sequence[Publication], share: ShareFolder
+    ) -> list[Outcome]:
         self._engine.require_open()
-        if hold:
+        if share.hold:
             self._engine.store.snapshots.held.update(one.source.absolute() for one in batch)
-        return await self._publisher.publish(batch, readers, trio.current_time() + _SHARED_TIMEOUT)
+        publish = partial(self._publisher.publish, batch, readers, trio.current_time() + _SHARED_TIMEOUT)
+        if (renames := self._folders[share].renames) is None:
+            return await publish()
+        earlier = [renames.current(what.name) for what in batch]
+        outcomes = await publish()
+        for before, outcome in zip(earlier, outcomes, strict=True):
+            if not isinstance(outcome, Exception):
+                renames.published(share, before, outcome[0].record)
+        return outcomes
 
 
 async def flush_all(folders: Iterable[AnyFolder], deadline: float) -> list[str]:

@@ -15,7 +15,8 @@ from ringgossip.config import ShareFolder
 from ringgossip.filters import fits
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.sharing.listing import MAX_UNMATCHED, Listing
-from ringgossip.node.sharing.scanning import Findings, scan_folder, selection_of
+from ringgossip.node.sharing.scanning import Findings, scan_folder
+from ringgossip.node.sharing.selection import selection_of
 from ringgossip.storage.files.disk import Signature
 
 _UNSHARED_INTERVAL = 60.0

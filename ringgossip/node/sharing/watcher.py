@@ -44,6 +44,7 @@ from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.forms import DATABASES
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.scans import PartialScans, Scan, WholeScans
@@ -78,6 +79,7 @@ class SharedFolder:
         others: Iterable[Settling] = (),
         tree: Tree | None = None,
         copies: SharedCopies | None = None,
+        renames: RenamedGames | None = None,
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
@@ -132,9 +134,9 @@ class SharedFolder:
             if tree is None
             else PartialScans(self.attempts, self.departures, tree, self._wake)
         )
-        if tree is not None and names is not None:
-            selects, exists = self.scanner.selection.matches, tree.listing.has_file
-            names.renamed_games.is_of_another_entry = lambda name: exists(name) and not selects(name)
+        self.renames = renames
+        if renames is not None:
+            renames.add_entry(self.settling)
         self._scans.events.listeners.append(self._on_event)
         self._sweep = self._demanded_sweep = 0  # see `Scan.sweep`
         self._has_new_save = False  # since the last scan began
@@ -168,7 +170,7 @@ class SharedFolder:
             if is_first and scan.error is None:
                 is_first = False
                 await self._first_scan(scan.found, now)
-            absent = await self._queue_finished(scan, backlog, nursery, now, is_extra=is_extra)
+            absent = await self._queue_finished(scan, backlog, now, is_extra=is_extra)
             self.settling.scanned_at, self._sweep = started, scan.sweep
             await self._follow_up(scan, absent, nursery)
             self._scanned.set()
@@ -193,16 +195,15 @@ class SharedFolder:
         await self.departures.publish()
         return scan
 
-    async def _queue_finished(
-        self, scan: Scan, backlog: Backlog, nursery: trio.Nursery, now: float, *, is_extra: bool
-    ) -> list[str]:
+    async def _queue_finished(self, scan: Scan, backlog: Backlog, now: float, *, is_extra: bool) -> list[str]:
         """Hand a scan's finished files to the backlog; return the listed names that the scan lacks."""
         settling, names, found = self.settling, self._names, scan.found
         if names is not None and KINDS[self.share.kind].has_games:
             gone = [name for name in settling.seen if name not in found] if scan.gone is None else scan.gone
             if self._copies is not None:
                 self._copies.scanned(settling, found, gone)
-            await names.renamed_games.scanned(found, gone, settling, self._workers, nursery)
+            if self.renames is not None:
+                await self.renames.scanned(settling, found, gone, self._workers)
         backlog.take_back(found, scan.gone or ())
         absent = [] if names is None else names.absences.scanned(settling, found, scan.gone)
         settling.unfinished = self._unfinished(found) | self._split_misjudged()
@@ -275,9 +276,7 @@ class SharedFolder:
 
     def _is_idle(self) -> bool:
         """Return whether the next scan would have nothing to do, unless an event comes first."""
-        if self._scan_now.is_set() or not self._scans.idle_seconds() or self.settling.needs_scans:
-            return False
-        return self._names is None or not self._names.renamed_games.needs_scans
+        return bool(self._scans.idle_seconds()) and not (self._scan_now.is_set() or self.settling.needs_scans)
 
     async def _await_change(self) -> float:
         """Wait for an event, a flush or the slow poll; return when the scan may begin."""
@@ -389,8 +388,8 @@ class SharedFolder:
             await self._await_published(unconfirmed, began, deadline)
             if self._sidecars is not None:
                 await self._sidecars.flush()
-            if self._names is not None:
-                await self._names.renamed_games.flush(self._scan_at_once)
+            if self.renames is not None:
+                await self.renames.flush()
         if pending is None:
             log.warning(
                 "the last scan of %s did not finish: it may have unnoticed changes", self.share.folder

@@ -20,7 +20,7 @@ from ringgossip.kinds import normalise_kind
 from ringgossip.node.engine import Engine
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.results import drain_result, sync_result
-from ringgossip.node.sharing.shares import Shares, flush_all
+from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.unindexed import unindexed_last_copies
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.core import Tell
@@ -128,7 +128,7 @@ class SyncVerbs:
     async def flush(self, seconds: float) -> None:
         """Publish what is finished in the shared folders, without a drain."""
         await self._shares.started.wait()
-        await flush_all(self._shares.folders(), trio.current_time() + seconds)
+        await self._shares.flush(trio.current_time() + seconds)
 
     def games_in_doubt(self) -> list[str]:
         """Return the files that left their folder unobserved. They fail a drain, but not a stop."""
@@ -147,7 +147,7 @@ class SyncVerbs:
             # What is published already moves at once, however long a snapshot takes.
             self._engine.perform(drain(seconds, trio.current_time(), awaits_more=bool(folders)))
             try:
-                unpublished = await flush_all(folders, end)
+                unpublished = await self._shares.flush(end)
             finally:
                 if folders and not (reply.done.is_set() or self._engine.closed):
                     now = trio.current_time()

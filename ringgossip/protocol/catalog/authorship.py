@@ -522,6 +522,8 @@ class Authorship:
         """Return whether a draft is only the file whose name we have ended, found again."""
         if draft.revive or end.root != draft.root:
             return False
+        if KINDS[end.kind].has_games and end.withdrawn and end.life.renamed and end.store == self._store:
+            return False  # The file has its old name again, and the other one is about to end.
         if draft.life.preexisting and self._is_detached(end):
             return True  # It came with a new machine's image.
         is_by_mirror = end.life.expired or (is_mirrored(end) and self._catalog.cutoffs.ends(end))

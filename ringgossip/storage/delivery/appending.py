@@ -39,11 +39,12 @@ class Chunks:
         whole, rest = divmod(size, step)
         return (
             size <= self.manifest.size
+            # The end comes first, because a file that has diverged from a copy differs there.
+            and (not rest or os.pread(fd, rest, whole * step) == self._verified(whole)[:rest])
             and all(
                 hash_bytes(os.pread(fd, step, at * step)) == self.manifest.chunk_hash(at)
                 for at in range(whole)
             )
-            and (not rest or os.pread(fd, rest, whole * step) == self._verified(whole)[:rest])
         )
 
     def after(self, size: int) -> Iterator[memoryview]:

@@ -90,7 +90,9 @@ class Batch:
         """Return the delivery that the label of `path` names."""
         return labelled_entry(self._folder, path, ledger_file(self._folder, self._data))
 
-    def place(self, lane: Lane, path: str, found: Found, new: Content, *, is_database: bool) -> Placed:
+    def place(
+        self, lane: Lane, path: str, found: Found, new: Content, *, is_database: bool, is_lines: bool = False
+    ) -> Placed:
         """Move the staged content to `path`, if that is as it was found, and the old one to the lane."""
         target = self._folder / path
         if (moved := self.new_folders.place(path)) is not None:
@@ -109,7 +111,7 @@ class Batch:
             self._ownership.note_journal_mode(path)
         # SQLite would apply the journal of the old file to the new one.
         sqlite_files.remove_journals(Path(f"{target}{suffix}") for suffix in journals)
-        is_swapped = swap_in(lane, target, found.signature, staged, found.files)
+        is_swapped = swap_in(lane, target, found.signature, staged, found.files, is_lines=is_lines)
         if not is_swapped:
             raise Unsettled(RACED)
         self._recovery.return_additions(path, lane)

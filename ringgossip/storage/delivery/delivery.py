@@ -37,20 +37,20 @@ from ringgossip.storage.delivery.contents import (
 )
 from ringgossip.storage.delivery.labels import entry_of_copied_link
 from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.delivery.old_copies import OLD_COPY_SECONDS, is_old_copy, remove_earlier_backup
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, SourceChanged, Unsettled
 from ringgossip.storage.delivery.ownership import Found, Ownership, occupied
 from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.sidecars import Sidecars
 from ringgossip.storage.delivery.staging import Lane
-from ringgossip.storage.delivery.swapping import first_superseded
+from ringgossip.storage.delivery.swapping import is_open_for_writing
 from ringgossip.storage.delivery.takings import Takings
-from ringgossip.storage.delivery.users_files import going_back_text, is_old_copy, would_go_back
+from ringgossip.storage.delivery.users_files import going_back_text, would_go_back
 from ringgossip.storage.files.disk import Signature, Steps, set_mtime
 from ringgossip.storage.files.folders import list_folder, scan
 from ringgossip.storage.files.openers import has_opener
 from ringgossip.storage.files.sqlite_files import are_unused, journals_of
 
-_OLD_COPY_SECONDS: Final = 5.0  # for which JSON Lines must be unchanged before they count as an old copy
 _LINK_SECONDS: Final = 10.0  # in which the next version of a symlink's target may still be announced
 
 
@@ -217,20 +217,10 @@ class Delivery:
 
     def _is_old_copy(self, users: Signature) -> bool:
         """Return whether the user's file is only the beginning of these JSON Lines, and has come to rest."""
-        if self._order.lines is None or self._ownership.rest_seconds(self._path, users) < _OLD_COPY_SECONDS:
+        if self._order.lines is None or self._ownership.rest_seconds(self._path, users) < OLD_COPY_SECONDS:
             return False
         lines = self._order.lines()
         return lines is not None and is_old_copy(self._folder / self._path, lines)
-
-    def _remove_earlier_backup(self) -> None:
-        """Delete the backup of the last old copy, if this version has all of its bytes.
-
-        A loop of rsync puts a copy over our link each minute, and their backups would fill the disk.
-        """
-        backup = first_superseded(self._folder / self._path)
-        lines = self._order.lines and self._order.lines()
-        if lines and is_old_copy(backup, lines):
-            backup.unlink()
 
     def _why_newer(self) -> str:
         """Return why the user's file must stay because of its age; empty if it need not."""
@@ -253,7 +243,8 @@ class Delivery:
         if self._is_left_by_reader(users):
             return Found(users, Content.of_bytes(b""))
         if self._is_old_copy(users):
-            self._remove_earlier_backup()
+            if lines := order.lines and order.lines():
+                remove_earlier_backup(self._folder / self._path, lines)
             return Found(users, is_superseded=True)
         if self._is_link_to_model() and not order.mirrored and self._may_keep_link():
             self._require_link_is_wrong(users)
@@ -347,6 +338,8 @@ class Delivery:
 
     def _replace(self, found: Found, outdated: Sequence[str], lane: Lane) -> Steps[Placed]:
         """Take steps 1 to 4."""
+        if self._record.is_jsonl and found.signature and is_open_for_writing(self._folder / self._path):
+            raise Blocked("a program has it open for writing; let that program use a path of its own")
         unsynced = self._stage(lane.new)
         self._batch.label(lane.new, self._path, Entry.of(self._record)._replace(contents=(self._wanted,)))
         intent = self._intent(found)
@@ -369,7 +362,9 @@ class Delivery:
         # The files of a folder get their names last, because a program may search hidden folders.
         inner = name_files(lane.new, self._listing, self._record.life.modified_ns) if self._listing else ()
         is_database = bool(self._content.header) or KINDS[self._record.kind].has_games
-        placed = self._batch.place(lane, self._path, found, self._wanted, is_database=is_database)
+        placed = self._batch.place(
+            lane, self._path, found, self._wanted, is_database=is_database, is_lines=self._record.is_jsonl
+        )
         # Programs resume from the folder with the latest mtime, and the newest step often arrives first.
         for step in numbered_folders(self._record.name)[-1:] if self._record.kind == "models" else ():
             with suppress(PermissionError):  # The folder is another user's.

@@ -10,19 +10,24 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from ringgossip._base.log import log
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.adoption import adopt, ledger_file
 from ringgossip.storage.delivery.batch import Batch
+from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.delivery import Delivery
 from ringgossip.storage.delivery.labels import MissingLabels
 from ringgossip.storage.delivery.ledger import Ledger
-from ringgossip.storage.delivery.order import Order
+from ringgossip.storage.delivery.old_copies import OldCopies
+from ringgossip.storage.delivery.order import RACED, Order, Unsettled
 from ringgossip.storage.delivery.ownership import Ownership
 from ringgossip.storage.delivery.recovery import Recovery
 from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.staging import Staging
+from ringgossip.storage.delivery.swapping import swap_in
 from ringgossip.storage.delivery.takings import Takings
-from ringgossip.storage.files.disk import in_step
+from ringgossip.storage.files.disk import in_step, sync_folder
+from ringgossip.storage.holdings.written import WrittenReplicas
 
 
 class DeliveryFolder:
@@ -52,6 +57,8 @@ class DeliveryFolder:
         )
         with contextlib.suppress(OSError):  # The first delivery reports an unusable folder.
             self._recovery.recover_all()
+
+        self.old_copies = OldCopies(self._ownership)
 
         # What one part does alone.
         self.owns = self._ownership.owns
@@ -125,6 +132,34 @@ class DeliveryFolder:
             remover=self._remover,
             takings=self._takings,
         )
+
+    def hand_over(self, path: str, written: WrittenReplicas) -> bool:
+        """Replace our symlink by the user's own file, if a program has written a line through it.
+
+        Returns whether the path is still our symlink.
+        """
+        found, target = self._ownership.inspect(path), self.folder / path
+        if found.ours is None or not found.ours.target:
+            return False
+        self._recovery.recover_all()
+        self._staging.choose()
+        lane = self._staging.lane(0)
+
+        def put() -> Path:
+            self._ownership.require_unchanged(path, found)
+            if not swap_in(lane, target, found.signature, signature_at(lane.new), None):
+                raise Unsettled(RACED)
+            sync_folder(target.parent)
+            log.warning("a program has written to the delivered %s, which is now a file of yours", target)
+            return target
+
+        try:
+            written.hand_over(self.ledger.entries[path].key, lane.new, put)
+        finally:
+            lane.clear()
+        if not target.is_symlink():
+            self.forget(path)
+        return path in self.ledger.entries
 
     def forget(self, path: str) -> None:
         """Forget a path that is not ours, and needs no delivery."""

@@ -90,7 +90,8 @@ class Remover:
             self._ledger.put(path, intent, durable=True)
         if ours.header and has_commits(target):
             return False
-        is_displaced = displace(target, signature, aside, ours.files)
+        is_lines = self._ledger.entries[path].key.kind == "games" and not ours.header
+        is_displaced = displace(target, signature, aside, ours.files, is_lines=is_lines)
         if not is_displaced:
             return False
         was_clean = self._recovery.is_clean

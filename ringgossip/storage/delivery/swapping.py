@@ -15,33 +15,42 @@ from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.staging import Lane
 from ringgossip.storage.files.disk import Signature, exchange, rename_if_free
 from ringgossip.storage.files.folders import remove_all
+from ringgossip.storage.files.openers import has_writer
 
 BACKUP: Final = ".ringgossip-backup."
 _MAX_BACKUP_STEM: Final = 200  # bytes of the original name in the name of a backup
 
 
 def swap_in(
-    lane: Lane, target: Path, old: Signature | None, new: Signature | None, files: Files | None
+    lane: Lane,
+    target: Path,
+    old: Signature | None,
+    new: Signature | None,
+    files: Files | None,
+    *,
+    is_lines: bool = False,
 ) -> bool:
     """Replace `old` at `target` by the staged `new`; return False if something else was there."""
     if old is None or not os.path.lexists(target):
         return rename_if_free(lane.new, target)
     # With the arguments in this order, the last inotify event is the arrival at `target`.
     if exchange(target, lane.new):
-        if _is_same(lane.new, old, files):
+        if is_same(lane.new, old, files, is_lines=is_lines):
             return True
-        if not (exchange(target, lane.new) and _is_same(lane.new, new)):
+        if not (exchange(target, lane.new) and is_same(lane.new, new)):
             _rescue(lane.new, target)
         return False
     if is_folder(target) or is_folder(lane.new):  # The path is missing for an instant.
         return displace(target, old, lane.old, files) and rename_if_free(lane.new, target)
-    if not _is_same(target, old):
+    if not is_same(target, old, is_lines=is_lines):
         return False
     lane.new.rename(target)
     return True
 
 
-def displace(target: Path, expected: Signature | None, aside: Path, files: Files | None) -> bool:
+def displace(
+    target: Path, expected: Signature | None, aside: Path, files: Files | None, *, is_lines: bool = False
+) -> bool:
     """Move `target` aside for deletion; if it is not as expected, put it back and return False."""
     remove_all(aside)
     try:
@@ -53,7 +62,7 @@ def displace(target: Path, expected: Signature | None, aside: Path, files: Files
             _move(target, rebuilt)
             rename_if_free(rebuilt, target)
         raise
-    if _is_same(aside, expected, files):
+    if is_same(aside, expected, files, is_lines=is_lines):
         return True
     if not rename_if_free(aside, target):
         _rescue(aside, target)
@@ -93,12 +102,24 @@ def _move(path: Path, free: Path) -> None:
         path.rmdir()
 
 
-def _is_same(path: Path, expected: Signature | None, files: Files | None = None) -> bool:
-    """Return whether `path` has this signature, apart from what a rename changes."""
+def is_same(
+    path: Path, expected: Signature | None, files: Files | None = None, *, is_lines: bool = False
+) -> bool:
+    """Return whether `path` has this signature, apart from what a rename changes.
+
+    With `is_lines`, it must also have no writer, whose next games would go to a file without a name.
+    """
+    if is_lines and is_open_for_writing(path):
+        return False
     with contextlib.suppress(OSError):
         found = signature_at(path, files)
         return found is not None and expected is not None and found.same_file(expected)
     return False
+
+
+def is_open_for_writing(path: Path) -> bool:
+    """Return whether a plain file is known to have a writer. The store looks after a symlink's target."""
+    return not path.is_symlink() and bool(has_writer(path))
 
 
 def _backup_stem(path: Path) -> str:
@@ -136,8 +157,8 @@ def _rescue(taken: Path, path: Path) -> Path:
 
 def back_up(
     path: Path, journals: Iterable[str] = (), keep_name: bool = False, is_superseded: bool = False
-) -> None:
-    """Rename a user's file to a backup. It never replaces an earlier one, which may by now be the last copy.
+) -> Path:
+    """Rename a user's file to a backup, and return that. An earlier one stays: it may be the last copy.
 
     With `keep_name` it also keeps its name where hard links work, so that it can be replaced atomically.
     """
@@ -154,3 +175,4 @@ def back_up(
             Path(f"{path}{suffix}").rename(f"{backup}{suffix}")
     why = "gives way to a later version" if is_superseded else "was not from ringgossip, or was modified"
     log.warning("%s %s: it is now %s", path, why, backup.name)
+    return backup

@@ -3,38 +3,19 @@
 These rules are for folders that another tool has filled before ringgossip came.
 """
 
-import os
 import shlex
-import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from ringgossip._base.clock import wall_time
-from ringgossip._base.descriptors import open_fd
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.rollback import is_rollback
-from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.files.folders import scan
-from ringgossip.storage.files.openers import has_writer
 
 _CLOCK_SLACK: Final = 60.0  # seconds by which a file server's clock may be ahead of ours
-
-
-def is_old_copy(file: Path, lines: Chunks) -> bool:
-    """Return whether a file is a non-empty, shorter prefix of a version, and certainly has no writer."""
-    with suppress(FileNotFoundError):
-        state = file.lstat()
-        if (
-            stat.S_ISREG(state.st_mode)
-            and 0 < state.st_size < lines.manifest.size
-            and has_writer(file) is False
-        ):
-            with open_fd(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC) as fd:
-                return lines.begin_with_file(fd, state.st_size)
-    return False
 
 
 def would_go_back(file: Path, record: Record) -> bool:

@@ -12,12 +12,13 @@ from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import NoRoom, Signature, remove, store_error
+from ringgossip.storage.files.disk import NoRoom, Signature, remove, rename_if_free, store_error
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.places import OpenFiles, Place, PlaceKind
 from ringgossip.storage.holdings.links import Links
 from ringgossip.storage.holdings.old_folders import OldFolders
 from ringgossip.storage.holdings.table import PlaceTable, is_database
+from ringgossip.storage.holdings.written import WrittenReplicas, is_received_lines
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.index.connection import Index
 from ringgossip.storage.index.manifest_cache import ManifestCache
@@ -44,6 +45,7 @@ class Copies:
         self.manifests = ManifestCache(index, layout.index)
         self.old_folders = OldFolders(layout, index, on_problem)
         self.links = Links(table=table, layout=layout)
+        self.written = WrittenReplicas(table=table, layout=layout)
         self.renaming = RLock()  # Held while we rename a place, so that `inspect` does not report it.
         # Called before a place's file is deleted; returns True if it took the file for reuse instead.
         self.reuse: Callable[[Place], bool] = lambda _: False
@@ -91,13 +93,29 @@ class Copies:
             if gone.kind is not PlaceKind.USER:
                 with contextlib.suppress(OSError):
                     sqlite_files.remove_journals(self.journals(record, gone.path))
-            if not keep(record, gone):
+            if not self._is_left_to_writer(record, gone) and not keep(record, gone):
                 self.delete(gone)
         # The same content may also be stored in a second file, kept as a delta base.
         self.clear_base(record.root)
         self.forget(record)
         if place.base is not None:
             self.clear_base(place.base)
+        return True
+
+    def _is_left_to_writer(self, record: Record, place: Place) -> bool:
+        """Move a dropped file to `written/` if it has a program's lines, or may get some."""
+        if not is_received_lines(record, place):
+            return False
+        if place.kind is PlaceKind.REPLICA:
+            with contextlib.suppress(OSError):  # From here on, no program can open it through a link.
+                numbered = self.layout.replica_path(*record.key, kept=record.sequence)
+                place.path = numbered if rename_if_free(place.path, numbered) else place.path
+        try:
+            if not self.written.watch_if_written(record, place):
+                return False
+            remove(place.path)
+        except OSError as problem:
+            self.on_problem(str(store_error(problem, f"{place.path} was written to, and cannot be moved")))
         return True
 
     def keep_previous(self, record: Record, is_room: bool) -> None:

@@ -111,7 +111,12 @@ class Damage:
         record = max(records, key=lambda held: held.sequence, default=None)
         if not os.path.lexists(place.path):
             return "it is downloaded again if a peer has it"
-        if record is not None and _was_written(record, place):
+        if record is not None and record.is_jsonl:
+            try:
+                self._copies.written.watch_if_written(record, place)
+            except OSError:
+                place.predecessors.add(record)  # No later file may overwrite it in damaged/.
+        elif record is not None and _was_written(record, place):
             with self._lock:
                 put_newest(self._written, record.key, monotonic(), _MAX_WRITTEN)
         if record is not None and place.kind is PlaceKind.REPLICA:
@@ -183,6 +188,7 @@ class Damage:
             if place.listing is not None:
                 self._copies.old_folders.remove(place.path, place.listing, damaged=keep)
             elif os.path.lexists(place.path):
+                self._copies.written.watch_if_written(record, place)
                 sqlite_files.remove_journals(self._copies.journals(record, place.path))
                 (self._copies.layout.set_aside if keep or is_dir(place.path) else remove)(place.path)
             with self._lock:

@@ -209,6 +209,7 @@ class ReplicaNames:
             return  # SQLite creates an empty file when a reader opens a deleted replica.
         damaged = self._holdings.damage.damaged(record.key)
         if damaged is not None:
+            self._holdings.copies.written.watch_if_written(*damaged)
             # A folder at the replica's path belongs to the user, so it is never overwritten in damaged/.
             slot = None if stat.S_ISDIR(found.st_mode) else damaged_slot(damaged[0], record)
             moved = self._layout.set_aside(path, slot, in_place=True)

@@ -76,6 +76,10 @@ LATER: Final = (
     kind TEXT, path TEXT, signature BLOB, state BLOB, PRIMARY KEY(kind, path))""",
     # The user's files that equal another author's version, each with its record (`copy_rows.py`).
     "CREATE TABLE IF NOT EXISTS copies(path BLOB PRIMARY KEY, state BLOB, root BLOB, record BLOB)",
+    # Our listed versions of games whose files are gone (`lost_files.py`).
+    """CREATE TABLE IF NOT EXISTS lost_files(
+    kind TEXT, name TEXT, root BLOB, inode TEXT, successor TEXT, PRIMARY KEY(kind, name)) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS lost_files_by_inode ON lost_files(inode, root)",
     # The archived rows of `records` (`archive.py`). The triggers remove an entry whose record is replaced or
     # deleted. They are part of the file, so they also run under releases that do not know this table.
     """CREATE TABLE IF NOT EXISTS archive(

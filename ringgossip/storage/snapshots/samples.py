@@ -144,6 +144,15 @@ class Sample(msgspec.Struct, array_like=True):
     def inode(self) -> int | None:
         return int(self.file.split()[0]) if self.file else None
 
+    def oldest_rows(self) -> list[bytes]:
+        """Return the first sampled row of each table, and then its id, which outlasts a change of the row.
+
+        Numbers are left out, because each database has a game 1.
+        """
+        rows = [(table.table, table.games[-1]) for table in self.tables or [self] if table.games]
+        ids = [(table, row.key) for table, row in rows if not isinstance(row.key[0], int)]
+        return list(map(msgspec.msgpack.encode, [*rows, *ids]))
+
     def pack(self) -> bytes:
         return msgspec.msgpack.encode(self)
 

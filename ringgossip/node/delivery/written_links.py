@@ -1,0 +1,75 @@
+"""Give the user what a program has written through a delivered symlink to JSON Lines.
+
+A trainer that also plays appends to `games.jsonl`, which is our symlink to a player's replica. If that path
+is shared, the link becomes a plain file of the user's, which is then published. Otherwise the lines are only
+kept and reported. `storage/holdings/written.py` finds and moves them.
+"""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip._base.text import names_text
+from ringgossip.content.record import ArtifactKey
+from ringgossip.errors import OperationFailed
+from ringgossip.node.delivery.destination import Destination
+from ringgossip.node.engine import Engine
+from ringgossip.node.polling import next_tick
+from ringgossip.problems import Problem, problem
+
+_POLL_INTERVAL: Final = 2.0
+
+
+class WrittenLinks:
+    """Passes on the lines of the store's watched files."""
+
+    def __init__(self, engine: Engine, destinations: Callable[[], Iterable[Destination]]) -> None:
+        self._thread = engine.pools.for_folder()[0]
+        self._written = engine.store.written_replicas
+        self._destinations = destinations
+        self._lock = trio.Lock()
+        self._failed: set[ArtifactKey] = set()
+
+    async def run(self) -> None:
+        """Pass new lines on until cancelled."""
+        while True:
+            await next_tick(_POLL_INTERVAL)
+            if self._written.artifacts():
+                await self._pass_on()
+
+    async def flush(self) -> bool:
+        """Check all replicas now, and pass their lines on; return whether any file was watched."""
+        await self._thread.call(self._written.check_all)
+        has_any = bool(self._written.artifacts())
+        await self._pass_on()
+        return has_any
+
+    async def _pass_on(self) -> None:
+        async with self._lock:
+            for key in self._written.artifacts():
+                try:
+                    links = [await destination.hand_over(key) for destination in self._destinations()]
+                    pass_on = partial(self._written.pass_on, key, awaits_heir=any(links))
+                    await self._thread.call(pass_on)
+                except (OSError, OperationFailed) as error:
+                    if key not in self._failed:
+                        log.warning("what a program wrote to %s cannot be passed on yet: %s", key.text, error)
+                    self._failed.add(key)
+                else:
+                    self._failed.discard(key)
+
+    def unpublished(self) -> list[str]:
+        """Return the files with a program's lines that would be lost with this machine."""
+        stuck = (path for key in self._failed for path in self._written.paths(key))
+        return sorted(map(str, (*self._written.rescued(), *stuck)))
+
+    def problems(self) -> list[Problem]:
+        """Return a warning while there are such files."""
+        if not (paths := self.unpublished()):
+            return []
+        text = f"a program wrote to delivered JSON Lines, and those lines are only in {names_text(paths)}"
+        remedy = "let it write to a path of its own; move these files into a shared folder, or delete them"
+        return [problem("replica_written", text, remedy)]

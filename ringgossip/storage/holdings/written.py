@@ -1,0 +1,289 @@
+"""Keep what a program writes to a replica of JSON Lines, as when it appends through a delivered symlink.
+
+A repair or an update replaces the replica's file, and a program that has it open goes on writing to the old
+one. So a file that was written to, or has a writer, gets a hard link in `written/` before it can lose its
+name. It is *watched* there, also across restarts, until no program can write to it any more.
+
+Its new lines are passed on to its *heir*: the plain file that has taken the place of a symlink in a shared
+folder. Without one, they go to `rescued/lines/`. A crash may pass lines on twice, but never skips any.
+"""
+
+import os
+import shutil
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from io import BufferedReader
+from pathlib import Path
+from secrets import token_hex
+from threading import RLock
+from typing import BinaryIO, Final
+
+import msgspec
+
+from ringgossip._base.clock import monotonic
+from ringgossip._base.durable import sync_file
+from ringgossip._base.log import log
+from ringgossip._base.paths import exists
+from ringgossip.content.chunks import hash_bytes, hash_stream
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.errors import ArtifactRefused
+from ringgossip.storage.files.disk import remove, sync_folder
+from ringgossip.storage.files.openers import has_writer
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.storage.layout import Layout
+
+_TAIL_BYTES: Final = 4096
+_WRITE_BYTES: Final = 1 << 20
+_UNSEEN_WRITER_SECONDS: Final = 3600.0  # Where writers cannot be seen, a file must be idle this long.
+_MAX_NAME_CHARS: Final = 50  # At 4 bytes each, the whole name still fits into 255 bytes.
+
+
+class _Watched(msgspec.Struct):
+    """The state of a watched file, which is stored beside it. Add fields only with defaults."""
+
+    key: ArtifactKey
+    inode: int
+    # The version that the file was:
+    root: bytes
+    size: int
+    chunk_size: int
+    done: int | None = None  # the leading bytes that need no passing on; None until they are compared
+    tail: bytes = b""  # the hash of their end, which shows whether the file was begun again since
+    heir: str = ""
+    heir_inode: int = 0
+
+
+class WrittenReplicas:
+    """The watched files of one store. Thread-safe. Methods block and raise `OSError`, unless noted."""
+
+    def __init__(self, *, table: PlaceTable, layout: Layout) -> None:
+        self._table = table
+        self._layout = layout
+        self._top = layout.data / "written"
+        self._rescued_top = layout.rescued / "lines"
+        self._lock = RLock()
+        self._files: dict[ArtifactKey, dict[Path, _Watched]] = {}
+        self._active_at: dict[Path, float] = {}
+        self._rescued = sorted(self._rescued_top.glob("*"))
+        for link in sorted(self._top.glob("*.lines")):
+            try:
+                watched = msgspec.json.decode(link.with_suffix(".json").read_bytes(), type=_Watched)
+            except (OSError, msgspec.DecodeError):
+                self._rescued.append(link)  # A crash or a full disk has kept its state from being stored.
+            else:
+                self._files.setdefault(watched.key, {})[link] = watched
+
+    def __contains__(self, key: ArtifactKey) -> bool:
+        return key in self._files
+
+    def artifacts(self) -> list[ArtifactKey]:
+        """Return the artifacts with a watched file. Never blocks."""
+        return list(self._files)
+
+    def paths(self, key: ArtifactKey) -> list[Path]:
+        """Return the watched files of an artifact. Never blocks."""
+        return list(self._files.get(key, ()))
+
+    def rescued(self) -> list[Path]:
+        """Return the files with lines that reach no other node. Never raises."""
+        return list(filter(exists, list(self._rescued)))
+
+    # --- finding written files --------------------------------------------------------------------
+
+    def watch_if_written(self, record: Record, place: Place) -> bool:
+        """Watch a copy that a program has changed, or has open for writing; return whether it is watched."""
+        if not is_received_lines(record, place):
+            return False
+        is_open = has_writer(place.path)  # before `lstat`, or a writer could finish between the two
+        try:
+            found = place.path.lstat()
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        # A replica that was damaged in an earlier run has no signature.
+        is_touched = place.unsure or (place.signature.inode and found.st_mtime_ns != place.signature.mtime)
+        if not stat.S_ISREG(found.st_mode) or not (is_open or is_touched or found.st_size != record.size):
+            return False
+        link = self._top / f"{record.root.hex()[:16]}-{found.st_ino}.lines"
+        with self._lock:
+            self._top.mkdir(mode=0o700, exist_ok=True)
+            _link_or_copy(place.path, link)
+            if link not in self._files.get(record.key, ()):
+                watched = _Watched(record.key, found.st_ino, record.root, record.size, record.chunk_size)
+                self._files.setdefault(record.key, {})[link] = watched
+                self._rescued = [path for path in self._rescued if path != link]
+                _save(link, watched)
+        return True
+
+    def check_all(self) -> None:
+        """Watch each replica that was written to, at one `stat` each. Never raises."""
+        for place in self._table.all_places():
+            for record in place.records[:1]:
+                with suppress(OSError):
+                    if is_received_lines(record, place) and (place.unsure or not place.is_unmodified(None)):
+                        self.watch_if_written(record, place)
+
+    # --- passing their lines on -------------------------------------------------------------------
+
+    def hand_over(self, key: ArtifactKey, staged: Path, put: Callable[[], Path]) -> None:
+        """Copy a file with new lines to `staged`, if there is one. `put` moves that to the heir's path."""
+        for link, watched in list(self._files.get(key, {}).items()):
+            with link.open("rb") as source:
+                start = _first_new_byte(source, watched)
+                source.seek(start)
+                if not source.readline().endswith(b"\n"):
+                    continue
+                with staged.open("xb", buffering=0) as target:
+                    end = _copy_lines(source, 0, target, is_final=False)
+                inode = staged.stat().st_ino
+                heir = put()
+                watched.done, watched.tail = end, _tail(source, end)
+            self._name_heir(key, heir, inode)
+            return
+
+    def _name_heir(self, key: ArtifactKey, heir: Path, inode: int) -> None:
+        for place in self._table.versions(key):  # A program may just have opened a later version.
+            for record in place.records[:1]:
+                self.watch_if_written(record, place)
+        with self._lock:
+            for link, watched in self._files[key].items():
+                watched.heir, watched.heir_inode = str(heir), inode
+                _save(link, watched)
+
+    def pass_on(self, key: ArtifactKey, *, awaits_heir: bool = False) -> None:
+        """Pass an artifact's new lines on, and let go of the files that can get no more.
+
+        With `awaits_heir`, whole lines are left for `hand_over`. The calls of both must be sequential.
+        """
+        for link, watched in list(self._files.get(key, {}).items()):
+            if not exists(link):
+                self._release(link, watched)
+                continue
+            is_reachable = self._is_replica(watched)
+            is_closed = self._is_closed(link)
+            with link.open("rb") as source:
+                start = _first_new_byte(source, watched)
+                source.seek(start)
+                line = source.readline()
+                is_whole, is_final = line.endswith(b"\n"), is_closed and not is_reachable
+                if is_whole and awaits_heir:
+                    continue
+                if is_whole or (line and is_final):
+                    with self._open_destination(watched) as target:
+                        watched.done = _copy_lines(source, start, target, is_final=is_final)
+                    watched.tail = _tail(source, watched.done)
+                    self._active_at[link] = monotonic()
+                    _save(link, watched)
+            if is_final:
+                self._release(link, watched)
+
+    def _is_replica(self, watched: _Watched) -> bool:
+        """Return whether the file still has a name in `replicas/`, through which it can be opened."""
+        if any(place.signature.inode == watched.inode for place in self._table.versions(watched.key)):
+            return True
+        with suppress(FileNotFoundError, NotADirectoryError):
+            return self._layout.replica_path(*watched.key).lstat().st_ino == watched.inode
+        return False
+
+    def _is_closed(self, link: Path) -> bool:
+        is_open = has_writer(link)
+        if is_open is None:
+            return monotonic() >= self._active_at.setdefault(link, monotonic()) + _UNSEEN_WRITER_SECONDS
+        return not is_open
+
+    def _open_destination(self, watched: _Watched) -> BinaryIO:
+        if _can_append(Path(watched.heir), watched.heir_inode):
+            return Path(watched.heir).open("ab", buffering=0)
+        prefix = watched.key.hash.hex()[:8]
+        path = next((path for path in self.rescued() if path.name.startswith(prefix)), None)
+        if path is None:
+            # The user may have moved an earlier one into a shared folder, which this one must not replace.
+            name = watched.key.name.rpartition("/")[2][-_MAX_NAME_CHARS:]
+            path = self._rescued_top / f"{prefix}{token_hex(3)}-{name}"
+            self._rescued_top.mkdir(parents=True, exist_ok=True)
+            path.touch()
+            sync_folder(path.parent)
+            self._rescued.append(path)
+            log.warning("a program writes to %s: its lines are kept in %s", watched.key.text, path)
+        return path.open("ab", buffering=0)
+
+    def _release(self, link: Path, watched: _Watched) -> None:
+        with self._lock:
+            remove(link)
+            remove(link.with_suffix(".json"))
+            self._active_at.pop(link, None)
+            del self._files[watched.key][link]
+            if not self._files[watched.key]:
+                del self._files[watched.key]
+
+
+def is_received_lines(record: Record, place: Place) -> bool:
+    """Return whether a copy is JSON Lines to which a delivered symlink may have led."""
+    return place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT) and record.is_jsonl
+
+
+def _link_or_copy(file: Path, link: Path) -> None:
+    if not (exists(link) and link.samefile(file)):
+        try:
+            os.link(file, link)
+        except OSError as problem:
+            shutil.copyfile(file, link.with_suffix(".tmp")).rename(link)
+            log.warning("%s is copied, which misses later writes to it: %s", file, problem.strerror)
+
+
+def _save(link: Path, watched: _Watched) -> None:
+    with suppress(OSError):  # Lines are then passed on again after a restart.
+        with (temporary := link.with_suffix(".new")).open("wb", buffering=0) as file:
+            file.write(msgspec.json.encode(watched))
+            sync_file(file.fileno())
+        temporary.rename(link.with_suffix(".json"))
+        sync_folder(link.parent)
+
+
+def _first_new_byte(source: BufferedReader, watched: _Watched) -> int:
+    """Return where the program's new data begins. In a file that it has rewritten, that is the start."""
+    if watched.done is None:
+        watched.done = watched.size if _begins_with_version(source, watched) else 0
+        watched.tail = _tail(source, watched.done)
+    return watched.done if _tail(source, watched.done) == watched.tail else 0
+
+
+def _begins_with_version(source: BufferedReader, watched: _Watched) -> bool:
+    with suppress(ArtifactRefused):  # It is shorter.
+        hashes = hash_stream(source, watched.size, watched.chunk_size)
+        return Manifest(watched.size, watched.chunk_size, hashes).root == watched.root
+    return False
+
+
+def _tail(source: BufferedReader, end: int) -> bytes:
+    length = min(end, _TAIL_BYTES)
+    return hash_bytes(os.pread(source.fileno(), length, end - length))
+
+
+def _can_append(heir: Path, inode: int) -> bool:
+    """Return whether the heir is still at its path, and no writer is in the middle of a line."""
+    with suppress(OSError):
+        if (found := heir.lstat()).st_ino == inode and stat.S_ISREG(found.st_mode):
+            with heir.open("rb", buffering=0) as file:
+                return not found.st_size or os.pread(file.fileno(), 1, found.st_size - 1) == b"\n"
+    return False
+
+
+def _copy_lines(source: BufferedReader, start: int, target: BinaryIO, *, is_final: bool) -> int:
+    """Append the lines from `start` on, durably; return their end. With `is_final`, an unfinished one too.
+
+    Each write has whole lines, because the program may be appending to the target as well.
+    """
+    while True:
+        source.seek(start)
+        data = source.read(_WRITE_BYTES) + source.readline()
+        data = data if is_final else data[: data.rfind(b"\n") + 1]
+        if not data:
+            sync_file(target.fileno())
+            return start
+        start += len(data)
+        data += b"" if data.endswith(b"\n") else b"\n"
+        while data:
+            data = data[target.write(data) :]

@@ -1,0 +1,122 @@
+"""A program writes to delivered JSON Lines. Real peers, in virtual time."""
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.search.game_folders import PLAYER, TRAINER, games, play
+from tests.search.game_pairs import GAMES, PAIR, warnings
+from tests.search.scenarios import on
+
+pytestmark = pytest.mark.linux
+READER = {"role": "training", "deliver": [GAMES]}
+
+
+def ids_in(*paths):
+    return [json.loads(line)["id"] for path in paths for line in Path(path).read_text().splitlines()]
+
+
+def rescued(machine):
+    return sorted(machine.data.glob("rescued/lines/*"))
+
+
+async def delivered(player, trainer, path):
+    play(player, "g.jsonl", "p0")
+    await trio.sleep(5)
+    return trainer.work / "games" / path
+
+
+@on(a=PLAYER, b=TRAINER, c=READER)
+async def test_link_at_a_shared_path_becomes_a_published_file(start, a, b, c):
+    link = await delivered(a, b, "g.jsonl")
+    assert link.is_symlink()
+    for game in range(1, 20):
+        play(b, "g.jsonl", f"t{game}")
+        play(a, "g.jsonl", f"p{game}")
+        await trio.sleep(0.3)
+    await trio.sleep(15)
+    assert [games(c)[f"t{game}"] for game in range(1, 20)] == [1] * 19
+    assert not link.is_symlink() and not rescued(b) and not list(b.data.glob("written/*"))
+
+
+@on(a=PLAYER, b=TRAINER, c=READER)
+async def test_open_writer_loses_nothing_through_an_update_and_a_restart(start, a, b, c):
+    link = await delivered(a, b, "g.jsonl")
+    with link.open("ab", buffering=0) as file:
+        play(a, "g.jsonl", "p1")
+        await trio.sleep(10)
+        file.write(b'{"id": "t1"}\n{"id": ')
+        await trio.sleep(10)
+        await b.stop()
+        file.write(b'"t2"}\n')
+        await start(b)
+        await trio.sleep(10)
+        file.write(b'{"id": "t3"}')
+    await trio.sleep(10)
+    assert ids_in(c.work / "games/b/g.jsonl") == ["p0", "t1", "t2", "t3"]
+
+
+@on(a=PLAYER, b=TRAINER, c=READER)
+async def test_drain_publishes_what_was_just_written_over_a_link(start, a, b, c):
+    link = await delivered(a, b, "g.jsonl")
+    link.write_text('{"id": "t1"}\n')
+    assert not (await b.peer.drain(20)).unpublished
+    assert ids_in(c.data / "replicas/games/b/g.jsonl") == ["t1"]
+
+
+@on(**PAIR)
+async def test_lines_at_another_path_are_kept_and_named_until_they_are_moved(start, a, b):
+    await delivered(a, b, "a/g.jsonl")
+    for game in 1, 2, 3:
+        play(b, "a/g.jsonl", f"t{game}")
+        play(a, "g.jsonl", f"p{game}")
+        await trio.sleep(8)
+    await b.stop(cleanly=True)
+    play(b, "a/g.jsonl", "t4")
+    await start(b)
+    await trio.sleep(15)
+    [kept] = rescued(b)
+    assert ids_in(kept) == ["t1", "t2", "t3", "t4"] and games(b) == games(a)
+    assert str(kept) in warnings(b, "replica_written")
+    assert list((await b.peer.drain(5)).unpublished) == [str(kept)]
+    kept.rename(b.work / "mine")
+    assert not warnings(b, "replica_written")
+
+
+@on(**PAIR)
+async def test_writer_outlasts_the_removal_of_its_replica(start, a, b):
+    link = await delivered(a, b, "a/g.jsonl")
+    with link.open("a") as file:
+        await a.peer.withdraw("games/a/g.jsonl")
+        await trio.sleep(5)
+        await b.peer.gc(force=True)
+        await trio.sleep(10)
+        assert not link.exists()
+        file.write('{"id": "t1"}\n')
+    await trio.sleep(5)
+    assert ids_in(*rescued(b)) == ["t1"]
+
+
+@on(**PAIR)
+async def test_reader_that_may_write_and_does_not_leaves_nothing(start, a, b):
+    link = await delivered(a, b, "a/g.jsonl")
+    with link.open("r+"):
+        link.touch()
+        play(a, "g.jsonl", "p1")
+        await trio.sleep(10)
+    await trio.sleep(5)
+    assert games(b) == games(a) and not rescued(b) and not list(b.data.glob("written/*"))
+
+
+@on(a=PAIR["a"], b={"deliver": [GAMES | {"link": False}]})
+async def test_copy_is_not_replaced_under_its_writer(start, a, b):
+    copy = await delivered(a, b, "a/g.jsonl")
+    with copy.open("a") as file:
+        play(a, "g.jsonl", "p1")
+        await trio.sleep(10)
+        file.write('{"id": "t1"}\n')
+    await trio.sleep(10)
+    assert games(b) == Counter(["p0", "t1"]) and warnings(b, "not_delivered")

@@ -1,0 +1,103 @@
+"""Hosts with the entries of `config import --folders` find each game once. Real peers, in virtual time."""
+
+import shutil
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import trio
+import yaml
+
+from ringgossip.node.delivery.prefixes import Prefixes
+from ringgossip.node.sharing.old_names import OldNames
+from tests.search.game_folders import listed
+from tests.search.hosts import COMMON, PLAYER, TRAINER, add_games, count_games, draw_hosts
+from tests.search.playing import Play
+from tests.search.scenarios import on, problems
+
+pytestmark = pytest.mark.linux
+EARLIER = yaml.safe_load(Path(__file__).with_name("imported_entries.yaml").read_text())
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(4, 60))]
+)
+def test_random_story(seed):
+    assert Play(draw_hosts(seed), seed).run() == []
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("owner", "method"), [(OldNames, "add"), (Prefixes, "continues")])
+def test_search_finds_a_planted_bug(owner, method, monkeypatch):
+    monkeypatch.setattr(owner, method, lambda *_: False)
+    findings = (finding for seed in range(10) for finding in Play(draw_hosts(seed), seed).run())
+    assert any(finding.fault == "found twice" for finding in findings)
+
+
+@pytest.mark.parametrize("version", EARLIER)
+def test_second_import_doubles_no_game(version, tmp_path):
+    entries = EARLIER[version]
+    paths = [
+        "selfplay/top.db",
+        "selfplay/job/g.db",
+        "selfplay/job/g.jsonl",
+        COMMON,
+        "selfplay/canonical_x.db",
+    ]
+
+    @on(a=PLAYER | {"share": entries["share"]}, b=TRAINER | entries)
+    async def story(start, a, b):
+        for path in paths:
+            add_games(a.games / path, path)
+        await trio.sleep(15)
+        assert count_games(b) == Counter(paths)
+        add_games(a.games / "games/canonical_x.db", "its name was taken in 0.8.0")
+        for machine in a, b:
+            await machine.stop(cleanly=True)
+            machine.import_again()
+        for path in paths[::2]:
+            add_games(a.games / path, f"{path} again")
+        for machine in a, b:
+            await start(machine)
+        await trio.sleep(30)
+        assert count_games(b) == count_games(a) and not (b.games / COMMON).is_symlink()
+
+    story(tmp_path)
+
+
+@on(a=PLAYER, b=TRAINER, c=TRAINER)
+async def test_trainer_that_plays_gets_and_sends_each_game(start, a, b, c):
+    await b.stop()
+    shutil.copy2(add_games(a.games / COMMON, "old"), b.games / COMMON)
+    await trio.sleep(5)
+    await start(b)
+    for game in range(3):
+        await trio.sleep(15)
+        add_games(a.games / COMMON, f"a{game}")
+        await trio.sleep(15)
+        add_games(b.games / COMMON, f"b{game}")
+    await trio.sleep(5)
+    assert count_games(b) == count_games(c) == Counter(["old", "a0", "a1", "a2", "b0", "b1", "b2"])
+    assert list(problems(b)) == ["cluster_too_small"]
+
+
+@pytest.mark.parametrize("path", [COMMON, "selfplay/job/g.jsonl"])
+def test_prefix_stays_listed_and_returns_when_the_longer_file_is_withdrawn(path, tmp_path):
+    name = path.removeprefix("selfplay/")
+
+    @on(a=PLAYER, b=TRAINER, c=TRAINER)
+    async def story(start, a, b, c):
+        add_games(b.games / path, "1")
+        await trio.sleep(5)
+        add_games(a.games / path, "1", "2")
+        await trio.sleep(60)
+        assert count_games(b) == count_games(c) == Counter("12") and f"b/{name}" in listed(c)
+        await c.peer.wait_for("games", name, origin="b", delivered=True, timeout=5)
+        await a.peer.withdraw(f"games/a/{name}")
+        await trio.sleep(5)
+        for trainer in b, c:
+            await trainer.peer.gc(force=True)
+        await trio.sleep(15)
+        assert count_games(b) == count_games(c) == Counter("1")
+
+    story(tmp_path)
