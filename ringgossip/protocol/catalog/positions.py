@@ -87,6 +87,11 @@ class Positions:
         if known.withdrawn and not known.life.position:
             return False
         if known.root == draft.root:
+            is_own_current = (
+                known.origin == self._name and self._catalog.latest(known.kind, known.name) == known
+            )
+            if draft.revive and is_own_current:
+                return True  # The user's `publish` neither brings the name back nor takes it over.
             # A file in a subfolder may be a part of another run's checkpoint, such as its configuration.
             return not draft.revive and (known.is_folder or "/" not in known.name)
         # Clocks differ between nodes, but a delivered file has exactly the time in its record.
