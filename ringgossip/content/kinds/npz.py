@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ringgossip.content.kinds import Inspection, open_steady
-from ringgossip.content.kinds.pickles import has_end
+from ringgossip.content.kinds.pickles import STOP, has_end
 from ringgossip.content.kinds.zips import (
     DEFLATED,
     MAX_INFLATED_BYTES,
@@ -105,7 +105,18 @@ def has_cut_objects(file: BinaryIO, size: int) -> bool:
     if (offset := _objects_at(file.read(MAX_HEADER_BYTES + 12))) is None:
         return False
     file.seek(offset)
-    return not has_end(file, size)
+    return not has_end(file, size) and not _has_next_array(file, offset)
+
+
+def _has_next_array(file: BinaryIO, offset: int) -> bool:
+    """Return whether another array follows the pickle at `offset`, as after two `numpy.save` to one file."""
+    boundary, tail = STOP + b"\x93NUMPY", b""
+    file.seek(offset)
+    while block := file.read(2**20):
+        if boundary in tail + block:
+            return True
+        tail = block[-len(boundary) :]
+    return False
 
 
 def _check_objects(file: BinaryIO, members: list[Member]) -> None:

@@ -91,6 +91,14 @@ def test_cut_array_of_objects_is_refused(tmp_path: Path, method: int, protocol: 
             inspect(whole[:size])
 
 
+@pytest.mark.parametrize(("protocol", "rows"), [(3, 10), (3, 120_000), (4, 10), (4, 40_000)])
+def test_npy_may_have_another_array_after_its_objects(protocol: int, rows: int) -> None:
+    file = io.BytesIO()
+    file.write(array_of_objects(protocol, rows))
+    np.save(file, np.zeros(100))
+    assert not stumps.why_stump(io.BytesIO(file.getvalue()), file.tell())
+
+
 def test_long_npy_without_frames_is_judged_by_its_last_byte() -> None:
     whole = array_of_objects(3, 120_000)
     assert not stumps.why_stump(io.BytesIO(whole), len(whole))
