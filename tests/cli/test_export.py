@@ -66,6 +66,7 @@ def test_the_unit_drains_before_systemd_kills_it(capsys: Captured, tmp_path: Pat
     unit = configparser.ConfigParser(interpolation=None, strict=False)  # A unit may repeat a key.
     unit.optionxform = str  # type: ignore[assignment,method-assign]
     unit.read_string(text)
+    assert "tailscaled.service" in unit["Unit"]["After"].split()
     service = unit["Service"]
     assert service["ExecStart"].endswith(" peer --config /etc/x/node.yaml")
     assert Path(service["ExecStart"].split()[0]).exists()
