@@ -55,8 +55,6 @@ async def offload(
         remedy = await workers.call(partial(_remedy, path, words))
         raise OperationFailed(f"{error}: when its writer has ended, {remedy}") from None
     result = {"artifact": key.text, "path": str(path), "bytes": original.size, "dry_run": dry_run}
-    if dry_run:
-        return result | {"deleted": False, "sequence": None, "holders": candidates, "warnings": []}
 
     # Reuse the metadata and retention settings, so that an unchanged file needs only an amendment.
     metadata = {} if before is None else before.metadata
@@ -72,13 +70,17 @@ async def offload(
         lifetime=life.given_lifetime,
         offloaded=True,
     )
+    if dry_run:
+        if not core.query.may_publish(kind, key.name):
+            raise OperationFailed(f"{key.text} cannot be offloaded: this node may not publish it")
+        read = await publisher.check([publication], workers, ending=())
+        publisher.discard(read)
+        await workers.call(partial(original.require_whole, only(read)))
+        return result | {"deleted": False, "sequence": None, "holders": candidates, "warnings": []}
+
     answer, prepared = only(await publisher.publish([publication], workers, deadline))
     record = answer.record
-    if (listing := await workers.call(partial(store.listing, record))) is not None:
-        original.require_covered({entry.path for entry in listing.entries})
-    await workers.call(original.require_unused)
-    if record.is_jsonl:
-        original.require_content(record)
+    await workers.call(partial(original.require_whole, prepared))
     request = OffloadRequest(record, prepared.root, copies, force, deadline - trio.current_time())
     holders = await engine.request(request)
     await engine.pools.index.call(lambda: None)  # The core's note of the offload is on disk before this.

@@ -28,6 +28,9 @@ from ringgossip.wire.messages import Verified, VerifyWanted
 # Seconds between repeats of a request: it may be lost with its link, and a copy that failed may have been
 # repaired.
 _REPEAT: Final = 5.0
+# A holder that hashes more slowly than this, in bytes per second, counts as silent, and another one is asked
+# too. Its late answer still counts.
+_MIN_HASH_RATE: Final = 100e6
 # Max versions being hashed at once. Further requests are dropped, and their senders repeat them.
 _MAX_HASHING: Final = 64
 
@@ -39,6 +42,7 @@ class Check:
     record: Record
     copies: int
     asked: dict[PeerId, float] = field(default_factory=dict)  # holder -> when we last asked it to verify
+    overdue_at: dict[PeerId, float] = field(default_factory=dict)  # holder -> when it counts as silent
     answers: dict[PeerId, bool] = field(default_factory=dict)
     offered: dict[PeerId, None] = field(default_factory=dict)
     offer_at: float = 0.0
@@ -105,7 +109,10 @@ class Verification:
         for holder in holders:
             if holder.place in counted_on or len(counted_on) >= check.copies:
                 continue
-            if check.answers.get(holder.peer) is not False:
+            overdue_at = check.overdue_at.setdefault(
+                holder.peer, now + 2 * _REPEAT + record.size / _MIN_HASH_RATE
+            )
+            if check.answers.get(holder.peer) is not False and now < overdue_at:
                 counted_on[holder.place] = None
             if now >= check.asked.get(holder.peer, -_REPEAT) + _REPEAT:
                 check.asked[holder.peer] = now
@@ -126,11 +133,14 @@ class Verification:
     def _offer(self, check: Check, count: int) -> Out:
         """Offer the version to up to `count` more eligible members; start over once all have had an offer."""
         eligible = {node.peer: None for node in self.eligible(check.record.kind, check.record)}
-        if all(peer in check.offered for peer in eligible):
-            check.offered.clear()
         # `offer` skips the peers in `offered`, so add those whose copies would not count.
-        check.offered |= {peer: None for peer in self._membership.alive() if peer not in eligible}
-        return self._placement.offer(check.record, count, check.offered, insist=True, backup=False)
+        skipped = {peer: None for peer in self._membership.alive() if peer not in eligible}
+        for offered in (check.offered | skipped, skipped):
+            before, check.offered = len(offered), offered
+            out = self._placement.offer(check.record, count, offered, insist=True, backup=False)
+            if len(offered) > before:
+                break
+        return out
 
     def end(self, check: Check) -> None:
         """Stop listening for answers."""

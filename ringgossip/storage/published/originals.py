@@ -20,11 +20,13 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from ringgossip.content.kinds.jsonl import SKIPPED_BYTES
-from ringgossip.content.record import Record
+from ringgossip.content.record import Record, is_jsonl_metadata
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.files.folders import list_folder
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, is_database_file
+from ringgossip.storage.published.prepared import Prepared
 
 _PROC = Path("/proc")
 
@@ -100,7 +102,19 @@ class Original:
             if path.relative_to(self.path).as_posix() not in published:
                 raise OperationFailed(f"{path} is not part of the published folder: move or delete it first")
 
-    def require_content(self, record: Record) -> None:
+    def require_whole(self, read: Prepared) -> None:
+        """Raise `OperationFailed` unless all of it was read for publication, and it is still unused."""
+        self.require_unused()
+        if self.is_folder:
+            try:
+                listing, _ = list_folder(self.path, read.chunk_size)
+            except OSError as error:
+                raise OperationFailed(f"{error.filename} cannot be read: {error.strerror}") from None
+            self.require_covered({entry.path for entry in listing.entries})
+        elif is_jsonl_metadata(read.kind, read.metadata):
+            self.require_content(read)
+
+    def require_content(self, record: Record | Prepared) -> None:
         """Raise `OperationFailed` unless a version of a JSON Lines file has all its bytes."""
         if skipped := record.metadata.get(SKIPPED_BYTES):
             raise OperationFailed(

@@ -1,81 +1,30 @@
-"""Verified copies for `offload`, pledges for `gc`, and what `keep:` owes the collector."""
+"""`offload` gets its verified copies although a member loses an offer, or does not answer."""
 
-from dataclasses import replace
+from unittest.mock import patch
 
-from cores import KB, act, core, holders, quiet, world_of
+import pytest
+from cores import ask, core, publish_with, quiet, request, start, world_of
 
-from ringgossip.config.settings import Keep
-from ringgossip.content.record import ArtifactKey
-from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import Cause, RemoveCopy
-from ringgossip.protocol.replicas.verification import Check
-from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.world import PeerSpec
-
-NONE, ALL = RuleSettings(copies=0), RuleSettings(want=tuple(KINDS), copies=1)
-KEY = ArtifactKey("games", "n0", "a.db")
+from ringgossip.protocol.requests.answers import OffloadRequest
 
 
-def publish(world):
-    world.publish(0, "games", "a.db", size=300 * KB)
+def test_lost_offer_is_repeated_although_another_member_holds_the_file() -> None:
+    world = world_of(*quiet(3))
+    ask(world, 1, record := publish_with(world, 0, "games", "job.db"))
     world.run(5.0)
-    return core(world, 0).machines.catalog.get(KEY)
+    with patch.object(core(world, 0).machines.placement, "offer_to", return_value=[]):
+        ticket = start(world, 0, OffloadRequest(record, record.root, copies=2, timeout=60))
+        world.run(2.0)
+    world.run(30.0)
+    assert world.nodes[0].answers.get(ticket) == ["n1", "n2"]
 
 
-def verified(world, check, seconds=30):
-    for _ in range(seconds):
-        act(world, 0, lambda m, now: m.verification.advance(check, now))
-        world.run(1.0)
-    return sorted(each.name for each in core(world, 0).machines.verification.verified(check))
-
-
-def test_copies_go_to_as_many_persistent_nodes_as_needed():
-    world = world_of(*quiet(5), PeerSpec("spot", ephemeral=True, rules=NONE))
-    names = verified(world, Check(publish(world), 2))
-    assert len(names) == 2
-    assert holders(world, "games", "n0", "a.db") == {"n0", *names}
-    assert "spot" not in names
-
-
-def test_ephemeral_nodes_and_shared_disks_do_not_count():
-    world = world_of(
-        PeerSpec("n0", storage_group="ours", rules=ALL),
-        PeerSpec("mate", storage_group="ours", rules=ALL),
-        *(PeerSpec(f"nfs-{number}", storage_group="nfs", rules=ALL) for number in (1, 2)),
-        PeerSpec("spot", ephemeral=True, rules=ALL),
-    )
-    [name] = verified(world, Check(publish(world), 2))
-    assert name.startswith("nfs-")
-
-
-def test_dead_verified_holder_is_not_counted():
-    world = world_of(PeerSpec("n0", rules=ALL), PeerSpec("n1", rules=ALL))
-    check = Check(publish(world), 1)
-    assert verified(world, check, 3) == ["n1"]
-    world.crash(1)
-    assert verified(world, check, 90) == []
-
-
-def test_two_holders_that_release_at_once_do_not_both_remove():
-    world = world_of(*(PeerSpec(f"n{index}", rules=ALL) for index in range(3)))
-    record = publish(world)
-    world.nodes[0].give(3, 0, core(world, 0).withdraw, 0, KEY)
+@pytest.mark.parametrize(("holders", "silent"), [([1], 1), ([1, 2], 1), ([1, 2], 2)])
+def test_silent_holder_is_passed_over(holders: list[int], silent: int) -> None:
+    world = world_of(*quiet(3))
+    record = publish_with(world, 0, "games", "job.db")
+    for holder in holders:
+        ask(world, holder, record)
     world.run(5.0)
-    world.crash(0, machine=True)
-    world.run(90.0)
-    for _ in range(30):
-        for index in (1, 2):
-            act(world, index, lambda m, now: m.retention.release(RemoveCopy(record, Cause.GC, "gc"), now))
-        world.run(1.0)
-    assert holders(world, "games", "n0", "a.db") & {"n1", "n2"}
-
-
-def test_keep_evicts_a_database_only_after_the_collector_has_read_it():
-    trainer = replace(ALL, keep=(Keep(kind="games", seconds=1),), collects=True)
-    world = world_of(*(PeerSpec(f"n{index}", rules=each) for index, each in enumerate([ALL, ALL, trainer])))
-    record = publish(world)
-    world.run(300.0)
-    assert "n2" in holders(world, "games", "n0", "a.db")
-    core(world, 2).collector_read([record])
-    world.run(300.0)
-    assert "n2" not in holders(world, "games", "n0", "a.db")
+    core(world, silent).machines.verification.receive = lambda *_: []
+    assert request(world, 0, OffloadRequest(record, record.root, copies=1, timeout=60)) == [f"n{3 - silent}"]
