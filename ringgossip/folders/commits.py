@@ -24,7 +24,8 @@ arrive, those in between are skipped, and the author keeps copies of at most two
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from heapq import nlargest
 from itertools import filterfalse
@@ -313,6 +314,27 @@ class Commits:
         self.waiting.append(commit)
         return commit
 
+    @contextmanager
+    def adding(self, commit: Commit, now: float) -> Iterator[Commit]:
+        """`add` a commit, and take it back if the block raises, as when the journal cannot be written.
+
+        A commit that it was merged into has been promised to its caller, so that gets its own files back.
+        """
+        before = {waiting: replace(waiting) for waiting in self.waiting_in(commit.scope)}
+        joined = self.add(commit, now)
+        try:
+            yield joined
+        except Exception:
+            if commit in self.waiting:
+                self.refused(commit)
+            elif joined in self.waiting:
+                own = before[joined]
+                joined.scope, joined.made_at = own.scope, own.made_at
+                joined.files, joined.deleted = own.files, own.deleted
+                self._uncommit(commit)
+                self.committed |= own.files
+            raise
+
     def waiting_in(self, scope: str) -> list[Commit]:
         """Return the unsigned commits that overlap a scope, the oldest first."""
         return [commit for commit in self.waiting if overlaps(scope, commit.scope)]
@@ -410,8 +432,11 @@ class Commits:
         for void in (other for other in later if overlaps(commit.scope, other.scope)):
             void.advance(Event.REFUSED)
             self.waiting.remove(void)
-            self._forget(void.files)
-            self._seen.update(void.files, void.deleted)
+            self._uncommit(void)
+
+    def _uncommit(self, commit: Commit) -> None:
+        self._forget(commit.files)
+        self._seen.update(commit.files, commit.deleted)
 
     # --- when it has arrived ----------------------------------------------------------------------
 

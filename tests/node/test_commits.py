@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from ringgossip.errors import ArtifactRefused, TimedOut, UsageError
+from ringgossip.errors import ArtifactRefused, StoreError, TimedOut, UsageError
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.storage.delivery import delivery
 from tests.node.committing import PLAYER, SHARE, TRAINER, commit, delete, pair, shown, write
@@ -370,3 +370,19 @@ async def test_empty_commit_under_a_new_name_counts_the_copies_of_the_old_one(st
     await a.stop(cleanly=True)
     receipt = await commit(heir, copies=1)
     assert receipt.unchanged and "b" in receipt.holders
+
+
+@on(a=TRAINER | SLOW, b=PLAYER)
+async def test_commit_that_cannot_be_stored_leaves_the_waiting_one_as_it_was(start, a, b):
+    (a.work / "models/large").write_bytes(os.urandom(3_000_000))
+    await commit(a, rest=2)
+    await commit(a, "w", "o", rest=0)
+    committed = shown(a)
+    delete(a, "o")
+    failing = patch("ringgossip.node.commits.copies.Copies.write_journal", side_effect=OSError(28, "full"))
+    with failing, pytest.raises(StoreError):
+        await commit(a, "w", "new", rest=0)
+    await trio.sleep(100)
+    assert shown(b) == committed and sorted(uncommitted(a)) == ["new", "o", "w"]
+    await commit(a)
+    assert shown(b) == shown(a)

@@ -107,10 +107,10 @@ class Sender:
                     commits.recount(trio.current_time())
                     is_first = not commits.waiting_in(commit.scope)
                     # If a commit of this scope still waits, this one is normally merged into it.
-                    joined = commits.add(commit, trio.current_time())
-                    self.failures.pop(commit.scope, None)
-                    self._wake.set()
-                    await self._store_or_refuse(commit)
+                    with commits.adding(commit, trio.current_time()) as joined:
+                        self.failures.pop(commit.scope, None)
+                        self._wake.set()
+                        await self._store()
                     for due in commits.take_due(trio.current_time()):
                         # Hand the hashed files to `run`, and empty `read` so that they are not discarded. A
                         # commit that has to wait is hashed again later, because the store limits how many
@@ -124,13 +124,11 @@ class Sender:
             self._publisher.discard(read)
         return joined
 
-    async def _store_or_refuse(self, commit: Commit) -> None:
-        """Write the journal. If that fails, raise, and take `commit` back unless it was merged."""
+    async def _store(self) -> None:
+        """Write the journal, or raise `StoreError`."""
         try:
             await self._workers.call(partial(self.copies.write_journal, self._commits.to_json()))
         except OSError as error:
-            if commit in self._commits.waiting:
-                self._commits.refused(commit)
             raise store_error(error, f"{self.copies.journal} cannot be written") from None
 
     def _publication(self, name: str, file: FileState) -> Publication:
