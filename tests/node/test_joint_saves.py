@@ -131,3 +131,20 @@ async def test_weights_go_ahead_of_an_optimizer_that_never_keeps_up(run: Run) ->
             await trio.sleep(30)
             assert steps(run.b) == expected
         assert is_incomplete(run.b)
+
+
+@on(a=SPOT, b={"share": SPOT["share"]}, c=PLAYER)
+async def test_first_save_of_another_trainer_is_not_far_behind(start: Start, a, b, c) -> None:
+    await save(a, 1)
+    await trio.sleep(30)
+    await write(a.work / "models", MODEL, bytes([2]) + Random(2).randbytes(STUCK))
+    await write(a.work / "models", OPTIMIZER, bytes([2]) + Random(3).randbytes(STUCK))
+    await trio.sleep(30)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(delivering_saves, "_MAX_LAG", 40.0)
+        await save(b, 3, STUCK)
+        await trio.sleep(100)
+        assert steps(c) == [1, 1]
+        await save(b, 4, STUCK)
+        await trio.sleep(60)
+        assert steps(c)[0] == 4

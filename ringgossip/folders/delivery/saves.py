@@ -69,6 +69,7 @@ class _Waiting(NamedTuple):
     newest: Record  # of the versions on this node
     decision: Decision
     since: float  # when the wait began, or the slot last got a version of a whole save
+    first_sequence: int  # of the first version of this author that has waited here
 
 
 class _Search(NamedTuple):
@@ -119,7 +120,7 @@ class SaveDeliveries:
         """
         if slot not in self._waiting:
             return False
-        newest, decision, _ = self._waiting[slot]
+        newest, decision, *_ = self._waiting[slot]
         if newest.sequence != _first_sequence(newest):
             return False
         versions = self._versions(newest, now)
@@ -153,7 +154,7 @@ class SaveDeliveries:
         if decision.record == newest and not decision.note:
             self.forget(slot)
             return decision
-        self._waiting[slot] = _Waiting(newest, decision, since)
+        self._waiting[slot] = _Waiting(newest, decision, since, self._first_waiting(slot, newest))
         versions = self._versions(newest, now)
         for partner in filter(None, map(versions.slot, [*versions.partners(newest), *_shards_of(newest)])):
             self._dependants.setdefault(partner, {})[slot] = None
@@ -192,7 +193,7 @@ class SaveDeliveries:
             self._dependants.clear()
             self._by_step.clear()
         for slot in list(islice(self._waiting, _MAX_CHECKED)):
-            newest, decision, since = self._waiting[slot] = self._waiting.pop(slot)
+            newest, decision, since, _ = self._waiting[slot] = self._waiting.pop(slot)
             if self._decide(slot, newest, since, now) != decision:
                 self._folder.schedule(slot)
 
@@ -383,9 +384,17 @@ class SaveDeliveries:
         that: on a slow link, a single save may take any length of time.
         """
         entry = self._folder.entry(slot)
-        # An empty slot is treated as being just before the name's first version.
-        delivered = newest.life.since if entry is None else entry.sequence
+        if entry is None:
+            delivered = newest.life.since  # just before the name's first version
+        elif entry.key.origin == newest.origin:
+            delivered = entry.sequence
+        else:  # Another trainer's sequence does not show how often this one has saved.
+            delivered = self._first_waiting(slot, newest) - 1
         return newest.sequence > delivered + 1 and waited > _MAX_LAG
+
+    def _first_waiting(self, slot: Slot, newest: Record) -> int:
+        waiting = self._waiting.get(slot)
+        return waiting.first_sequence if waiting and waiting.newest.key == newest.key else newest.sequence
 
     # --- an earlier save from other nodes ---------------------------------------------------------
 
@@ -398,7 +407,7 @@ class SaveDeliveries:
         # Only an overwritten name has earlier versions. Search if its slot has gone ahead, or is empty.
         stranded = {
             slot: newest
-            for slot, (newest, decision, _) in self._waiting.items()
+            for slot, (newest, decision, *_) in self._waiting.items()
             if decision.is_torn and newest.sequence > _first_sequence(newest)
             if decision.record == newest or not self._versions(newest, now).is_delivered(slot)
         }
