@@ -399,8 +399,8 @@ class ShareRecords:
         return self._mtimes.get(name, 0) if replaces_our_model else None
 
     def is_far_ahead(self) -> bool:
-        """Return whether many of our versions are unsent, although a node or bucket takes this kind."""
-        return self._query.unsent_count() > _MAX_AHEAD and self._query.has_receiver(self._share.kind)
+        """Return whether many of our versions are unsent, although a node or bucket is going to take them."""
+        return self._query.has_receiver(self._share.kind) and self._query.has_more_under_way(_MAX_AHEAD)
 
     def backdate(self, record: Record, since: float) -> None:
         """Measure a version's replication lag from `since`, when its file first had these changes."""

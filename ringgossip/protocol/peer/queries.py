@@ -167,7 +167,7 @@ class Queries(MemberQueries):
         self.receipt = views.receipt
         self.is_readable_here = views.is_readable_here
         self.catalog_size = m.catalog.__len__
-        self.unsent_count = m.unsent_versions.count
+        self.has_more_under_way = m.unsent_versions.has_more_under_way
         self.held_databases = m.inventory.databases
         self.held_count = m.inventory.count
         self.held_bytes = m.inventory.bytes_by_kind

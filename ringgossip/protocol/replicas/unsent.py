@@ -13,6 +13,7 @@ Confirmations are not persisted: after a start, all our versions are unsent unti
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 from ringgossip.content.record import ArtifactKey, Record
@@ -23,6 +24,8 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.eligibility import may_push
 
 _MAX_VERSIONS: Final = 64  # per artifact; beyond that, neighbours are merged, which can only overstate a lag
+# `has_more_under_way` stops after this many artifacts, or this many that have a taker.
+_MAX_CHECKED, _MAX_EXPECTED = 1000, 16
 
 
 @dataclass(slots=True)
@@ -41,15 +44,34 @@ class UnsentVersions:
         self._rules = context.rules
         self._is_rejoining = is_rejoining
         self._versions: dict[ArtifactKey, list[_Version]] = {}  # the oldest first
+        self._under_way: dict[ArtifactKey, None] = {}  # those of them that may have a taker
         # The highest confirmed sequence of each of our databases and JSON Lines files (`has_games`).
         self._last_sent: dict[ArtifactKey, int] = {}
 
     def __contains__(self, key: ArtifactKey) -> bool:
         return key in self._versions
 
-    def count(self) -> int:
-        """Return how many of our artifacts have a version that no other node has confirmed."""
-        return len(self._versions)
+    def has_more_under_way(self, limit: int) -> bool:
+        """Return whether more than `limit` of our artifacts are unsent, and expected by a node or the bucket.
+
+        Under `copies: 0`, the games of a board that no trainer wants stay unsent for ever. Finding the takers
+        is costly, so each call checks only some artifacts, in turn, and the answer may be a few calls late.
+        """
+        expected = 0
+        for key in list(islice(self._under_way, _MAX_CHECKED)):
+            if len(self._under_way) <= limit or expected >= _MAX_EXPECTED:
+                break
+            del self._under_way[key]
+            if self._has_taker(self._versions[key][-1].record):
+                self._under_way[key] = None
+                expected += 1
+        return len(self._under_way) > limit
+
+    def _has_taker(self, record: Record) -> bool:
+        if self._context.catalog.is_unlisted(record.key):
+            return False
+        takers = self._placement.living(self._rules.pullers(record))
+        return self._placement.bucket.takes(record.kind) or any(peer != self._context.me for peer in takers)
 
     def published(self, record: Record, now: float) -> None:
         """Track a new version of ours as unsent since `now`.
@@ -59,6 +81,7 @@ class UnsentVersions:
         """
         versions = self._versions.setdefault(record.key, [])
         versions.append(_Version(record, now))
+        self._under_way[record.key] = None
         if len(versions) > _MAX_VERSIONS:
             index = min(range(len(versions) - 2), key=lambda at: versions[at + 2].since - versions[at].since)
             versions[index].record = versions.pop(index + 1).record
@@ -82,6 +105,8 @@ class UnsentVersions:
             self._last_sent.pop(key, None)
         elif versions:
             self._versions[key] = versions
+        if key not in self._versions:
+            self._under_way.pop(key, None)
 
     def is_sent(self, key: ArtifactKey, sequence: int) -> bool:
         """Return whether a version of our database or JSON Lines file no longer waits for its first copy.

@@ -381,7 +381,7 @@ class Serving:
 
     def _resume(self, requester: Requester, root: bytes, now: float) -> None:
         """Account for the time in which a peer requested nothing."""
-        if now > requester.left_at + _PAUSE:
+        if now > requester.left_at + _PAUSE and root not in requester.paused(now):
             requester.throughput = RateMeter(requester.throughput.sample_seconds, now)
         if root in requester.sent:
             # The peer has a rate limit, or its whole request window fits into the socket.
@@ -627,7 +627,7 @@ class Serving:
         self._settle(requester, request, index)
         # In-flight bytes and rates are counted uncompressed.
         self._queue.sent(peer, length + saved, now)
-        requester.left_at = now
+        requester.left_at, requester.last_length = now, length + saved
         requester.throughput.add(length + saved, now)
         requester.meter.add(length + saved, now)
         return out + self._grant(now)
@@ -704,9 +704,13 @@ class Serving:
     def uploads(self, now: float) -> list[tuple[PeerId, list[bytes], float]]:
         """Return (peer, roots, bytes per second) for each peer being served."""
         return [
-            (requester.peer, roots, requester.throughput.recent(now, requester.granted_bytes))
+            (
+                requester.peer,
+                roots,
+                requester.throughput.recent(now, requester.granted_bytes or requester.last_length),
+            )
             for requester in self._requesters.values()
-            if (roots := requester.pulled())
+            if (roots := requester.pulled() or requester.paused(now))
         ]
 
     def backlog(self, peer: PeerId) -> int:

@@ -43,6 +43,7 @@ _ORDINARY, _BACKUP = 1, 2  # the urgency levels that may starve; checkpoints hav
 _WORDS = 2**32
 _LOOKAHEAD = 32  # queue entries compared for rarity; small, as this runs for every chunk
 _SHARE = 8  # urgent bytes sent per byte of a starved request
+_MAX_PAUSE = 10.0  # seconds between two chunks, after which an upload is no longer shown
 
 
 @dataclass(slots=True)
@@ -108,6 +109,7 @@ class Requester:
     meter: RateMeter = field(default_factory=lambda: RateMeter(0.05))
     rtt: float = 0.0  # round-trip time without queueing, in seconds
     left_at: float = -NEVER  # when its last chunk was sent
+    last_length: int = 0  # of that chunk
     interests: dict[bytes, None] = field(default_factory=dict)
     line: Line = field(default_factory=Line)
     speed: LinkSpeed = field(default_factory=LinkSpeed)
@@ -115,6 +117,11 @@ class Requester:
     # Its rate including pauses, for status displays.
     throughput: RateMeter = field(default_factory=lambda: RateMeter(0.5))
     sent: dict[bytes, int] = field(default_factory=dict)  # root -> bytes sent, for the latest roots
+
+    def paused(self, now: float) -> list[bytes]:
+        """Return the roots of which it is about to request more, as when it limits its own rate."""
+        is_recent = now < self.left_at + _MAX_PAUSE
+        return [root for root in self.sent if is_recent and root in self.interests]
 
     def pulled(self) -> list[bytes]:
         """Return the roots for which it has granted or queued chunks."""
