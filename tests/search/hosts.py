@@ -114,9 +114,12 @@ def draw_hosts(seed: int) -> Data:
             for job in random.sample(jobs, random.randint(1, len(jobs))):
                 step("append", at, host, path=f"{run}/{job}")
             at += random.choice((1, 5, 20))
+            # A copy counts twice if its peer is killed between publishing and comparing it.
+            by_copying = random.random() < 0.3
             if at > 25 and random.random() < 0.6:
-                step(random.choice(("crash", "restart")), at + random.choice((-0.5, 0.5)), host, seconds=8)
-            step("move", at, host, path=run, to=(run := f"{run}{move}"), by_copying=random.random() < 0.3)
-            at += random.choice((0.1, 15))
+                offset = -0.5 if by_copying else random.choice((-0.5, 0.5))
+                step(random.choice(("crash", "restart")), at + offset, host, seconds=8)
+            step("move", at, host, path=run, to=(run := f"{run}{move}"), by_copying=by_copying)
+            at += 25 if by_copying else random.choice((0.1, 15))
     steps.sort(key=lambda step: [keys["at"] for keys in step.values()])
     return {"peers": [{"name": name} | role for name, role in roles.items()], "workload": steps, "faults": []}

@@ -223,10 +223,9 @@ class RenamedGames:
             if record.origin != self._engine.core.name or record.life.renamed or self._path_of(name):
                 continue
             row = rows.pop(name, None)
-            if row is None or row.root != record.root:
-                self._searches.setdefault(name, _Search(Period(-math.inf, now), now))
-            elif row.successor:
-                self._searches.setdefault(name, _Search(None, now, row.successor))
+            if row != LostFile(record.root, successor=""):
+                known_copy = "" if row is None else row.successor
+                self._searches.setdefault(name, _Search(Period(-math.inf, now), now, known_copy))
         if rows:
             self._store(partial(self._rows.forget, self._kind, rows))
 
