@@ -214,7 +214,7 @@ def _listed(m: Machines, record: Record, before: Record | None, sender: PeerId |
     m.survivors.admitted(record, now)
     out += m.ranking.changed(record, now)
     conflict = m.catalog.conflict(record.kind, record.name)
-    if conflict is not None and record in conflict:
+    if conflict is not None and record in conflict and conflict[0].root != conflict[1].root:
         winner, loser = conflict
         out.append(Tell(ArtifactConflict(record.kind, record.name, winner.origin, loser.origin)))
     out += _author_changed(m, record, before)
@@ -237,6 +237,8 @@ def _author_changed(m: Machines, record: Record, before: Record | None) -> Out:
     if not others:
         return []
     latest = others[0]
+    if latest.root == record.root:
+        return []  # Readers notice no change.
     if m.authorship.is_blind and not m.placement.held_sequence(latest.key):
         return []  # A newcomer does not report the cluster's past.
     if before is not None and is_older(latest, before):
