@@ -119,7 +119,7 @@ class Engine:
         self._credentials = credentials
         # A token node lacks the shared gossip key, so it uses no datagrams: all its messages go over links.
         self._joined = credentials.certificate.grant is not None
-        self._advertised: frozenset[str] = frozenset()
+        self._advertised: dict[object, tuple[str, ...]] = {}  # by the caller of `advertise`
         self._own_addresses = OwnAddresses(ports.address, self._seeds, self._addresses_changed)
         nonce = boot_nonce()
         self._signer = signer = CredentialsSigner(credentials)
@@ -276,10 +276,11 @@ class Engine:
         self.perform(core.set_seeds(CONFIGURED, self._seeds(), now))
         return changed, waiting
 
-    def advertise(self, *abilities: str) -> None:
-        """Advertise these temporary abilities, in place of those of the last call."""
-        self._advertised = frozenset(abilities)
-        self._renew_facts(trio.current_time())
+    def advertise(self, *abilities: str, by: object = None) -> None:
+        """Advertise these temporary abilities, in place of those of the last call with this `by`."""
+        if self._advertised.get(by, ()) != abilities and not self.closed:
+            self._advertised[by] = abilities
+            self._renew_facts(trio.current_time())
 
     def _addresses_changed(self) -> None:
         if not self.closed:  # New metadata would undo our leaving.
@@ -289,7 +290,7 @@ class Engine:
         me = self.core.query.member(self.core.me)
         training = me is not None and me.facts.training
         facts = self._facts()
-        facts = replace(facts, training=training, abilities=facts.abilities | self._advertised)
+        facts = replace(facts, training=training, abilities=facts.abilities.union(*self._advertised.values()))
         self.perform(self.core.change_facts(facts, now))
 
     def _seeds(self) -> tuple[Address, ...]:

@@ -26,6 +26,7 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.folders.sharing.turns import MAX_WAIT
 from ringgossip.protocol.catalog.authorship import ALONE, UNHEARD
 from ringgossip.protocol.peer import PeerCore
 
@@ -63,7 +64,7 @@ class Copies:
         if query.catalog_size() >= self._catalog_size + _PROGRESS:
             self._catalog_size, self._progress_at = query.catalog_size(), now
         # `UNHEARD` is the minute for which publishing, too, waits for a first exchange of catalogs.
-        if query.is_drained() or now >= self._progress_at + UNHEARD:
+        if query.is_drained() or now >= min(self._progress_at + UNHEARD, self._started_at + MAX_WAIT):
             return True
         if query.is_bucket_loading():
             return False

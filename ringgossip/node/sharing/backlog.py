@@ -14,8 +14,8 @@ New goes before old. Old files have queues and threads of their own, so both mak
 An old file that changes is taken back, and comes again as a new one. The first pass over a large database
 has its own queue too.
 
-With `dedupe`, old games wait until the catalog is known, and each node takes them in an order of its own.
-Fifteen trainers that start together with the same files would otherwise all publish each of them.
+With `dedupe`, old files wait for this node's turn (`folders/sharing/turns.py`). Each node takes its old games
+in an order of its own, so that turns which overlap publish few files twice.
 """
 
 from collections import OrderedDict
@@ -68,12 +68,11 @@ class Backlog:
         self._old_tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
         self._old_games = _OldGames(nursery, publish, is_far_ahead)
         self._copies = copies
-        self._held: dict[str, Batch] = {}  # until the catalog is known
+        self._held: dict[str, Batch] = {}  # until it is our turn
         if copies is not None:
-            nursery.start_soon(self._release_held, copies)
+            nursery.start_soon(copies.take_turn, settling, self._release_held)
 
-    async def _release_held(self, copies: SharedCopies) -> None:
-        await copies.catalog_known()
+    def _release_held(self) -> None:
         held, self._held = self._held, {}
         self.add(list(held.values()))
 

@@ -22,10 +22,12 @@ from ringgossip.errors import StoreError
 from ringgossip.folders.mirror.save_report import publish_command
 from ringgossip.folders.sharing.copies import Copies, Copy
 from ringgossip.folders.sharing.settling import Seen, Settling
+from ringgossip.folders.sharing.turns import Turn
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol.membership.node_metadata import JUDGING
 from ringgossip.storage.index.copy_rows import content_state
 from ringgossip.storage.published.prepared import Prepared
 
@@ -49,7 +51,7 @@ class SharedCopies:
         self._local = local
         self._copies = Copies(share.kind, engine.core, trio.current_time())
         self._started_ns = int(wall_time() * 1e9)
-        self._knows_catalog = False
+        self._has_turn = False
         self._orphans: Survey[list[str]] = Survey()
         self._unconfirmed: set[str] = set()  # A drain has these published, although they have an original.
         self._is_loaded = trio.Event()
@@ -115,16 +117,38 @@ class SharedCopies:
         self._local.scanned(self._share)
 
     def must_wait(self, name: str, seen: Seen) -> bool:
-        """Return whether a file needs `catalog_known`. A new game does not wait for the old records."""
-        if self._knows_catalog or seen.is_active or seen.signature.mtime >= self._started_ns:
+        """Return whether a file waits for `take_turn`. A new one does not wait for the old records."""
+        if self._has_turn or seen.is_active or seen.signature.mtime >= self._started_ns:
             return False
         return not self._copies.is_ours(name)
 
-    async def catalog_known(self) -> None:
-        """Wait until this node knows what the others have published."""
-        while not self._copies.poll_catalog(trio.current_time()):
+    async def take_turn(self, settling: Settling, begin: Callable[[], None]) -> None:
+        """Call `begin` once the old files can be judged, and have later nodes wait until they are."""
+        advertise, judging = partial(self._engine.advertise, by=self), JUDGING + self._share.kind
+        if self._engine.store.restored.fresh:
+            advertise(judging)  # A player's first scan may take longer than the trainers would wait.
+        while settling.scanned_at == -math.inf:
             await trio.sleep(_POLL)
-        self._knows_catalog = True
+        changed = ((name, settling.seen[name]) for name, _ in settling.changes())
+        old = {name: seen.signature for name, seen in changed if self.must_wait(name, seen)}
+        advertise(*([judging] if old else []))
+        turn = Turn(self._share.kind, [signature.size for signature in old.values()], trio.current_time())
+        while not self._may_begin(turn if old else None, settling):
+            await trio.sleep(_POLL)
+        self._has_turn = True
+        begin()
+        for name, signature in old.items():
+            while settling.is_untried(name, signature):
+                await trio.sleep(_POLL)
+        advertise()
+
+    def _may_begin(self, turn: Turn | None, settling: Settling) -> bool:
+        query, now = self._query, trio.current_time()
+        knows_catalog, me = self._copies.poll_catalog(now), query.member(self._engine.core.me)
+        is_leaving = settling.flushed_at > -math.inf
+        if turn is None or me is None or is_leaving:
+            return knows_catalog
+        return turn.poll(me, query.members(), now) and knows_catalog
 
     # --- publications -----------------------------------------------------------------------------
 

@@ -59,6 +59,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # restored         The same, and it knows that the cluster is not new.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
+# judging:<kind>   Has old files of this kind to publish, unless they are copies (`folders/sharing/turns.py`).
 # ranks:<kind>     May hold outranked versions of this kind only as backup copies (see `policy/ranking.py`).
 # https:<port>     Has an HTTPS port, which also accepts links.
 
@@ -75,6 +76,7 @@ LEAVING = "leaving"
 DRAINED = "drained"
 NEWCOMER = "newcomer"
 RESTORED = "restored"
+JUDGING = "judging:"
 RANKS = "ranks:"
 _KIND = "kind:"
 _HTTPS = "https:"
