@@ -33,7 +33,7 @@ class Backlog(NamedTuple):
         if share.commits:
             amount += ", at the first commit"
         elif share.dedupe and self.files:
-            amount += ", less the copies of other nodes' games"
+            amount += f", less the copies of other nodes' {share.kind}"
         return f"{share.kind} {' '.join(globs_of(share.match))} in {share.folder}: {amount}"
 
 

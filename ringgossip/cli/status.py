@@ -195,6 +195,8 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "delivered", [
         count_text(delivered["count"], "path") if delivered.get("count") or delivered.get("rules") else "",
         phrase("{} blocked", "delivered blocked"),
+        f"{count_text(backups, 'hidden backup')} of your files ({bytes_text(delivered['backup_bytes'])})"
+        if (backups := delivered.get("backups")) else "",
         phrase("{} commands waiting", "delivered commands_waiting"),
         count_text(len(failed), "failed command") if (failed := delivered.get("commands_failed")) else "",
     ]  # fmt: skip

@@ -156,8 +156,13 @@ class ShareFolder:
         SWITCH, "in a mirror: only `ringgossip commit` sends or ends anything", default=False, since=(0, 8)
     )
     dedupe: bool = key(
-        SWITCH, "do not publish a file that is a copy of another node's games", default=False, since=(0, 9)
+        SWITCH, "do not publish a file that is a copy of another node's", default=False, since=(0, 9)
     )
+
+    @property
+    def dedupes_games(self) -> bool:
+        """Whether files are compared under any name. Programs load the other kinds by their names."""
+        return self.dedupe and KINDS[self.kind].has_games
 
     @property
     def has_folders(self) -> bool:
@@ -206,8 +211,13 @@ class ShareFolder:
             raise UsageError(f"complete: {self.complete!r} is not the path of a file inside a folder")
         if self.hold and not KINDS[self.kind].has_games:
             raise UsageError(f"hold: it is for databases of games, not for {self.kind}")
-        if self.dedupe and not KINDS[self.kind].has_games:
-            raise UsageError(f"dedupe: it is for games, not for {self.kind}")
+        if self.dedupe and not self.dedupes_games and self.kind not in ("models", "npz"):
+            raise UsageError(f"dedupe: it is for games, models and npz, not for {self.kind}")
+        for other in ("mirror", "folders", "as_", "after") if self.dedupe and not self.dedupes_games else ():
+            if getattr(self, other):
+                raise UsageError(
+                    f"dedupe: it judges each file on its own: remove it, or `{other.rstrip('_')}`"
+                )
         if self.mirror and KINDS[self.kind].has_games:
             raise UsageError(f"mirror: newer {self.kind} do not replace deleted ones: share them instead")
         if self.commits and not self.mirror:
@@ -251,7 +261,10 @@ class DeliverRule:
     )
     once: bool = key(SWITCH, "do not deliver again what a program moved, changed or deleted", default=False)
     dedupe: bool = key(
-        SWITCH, "do not deliver games that a folder with `dedupe` already has", default=False, since=(0, 9)
+        SWITCH,
+        "deliver no games that the node has; let trainers take turns with other kinds",
+        default=False,
+        since=(0, 9),
     )
     exclude: tuple[str, ...] = key(
         list_of(TEXT, split=False),
@@ -259,6 +272,11 @@ class DeliverRule:
         default=(),
         since=(0, 10),
     )
+
+    @property
+    def dedupes_games(self) -> bool:
+        """Whether files are compared under any name. Programs load the other kinds by their names."""
+        return self.dedupe and KINDS[self.kind].has_games
 
     @property
     def links(self) -> bool:
@@ -281,9 +299,9 @@ class DeliverRule:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "folder", self.folder.absolute())
-        if self.dedupe and not KINDS[self.kind].has_games:
-            raise UsageError(f"dedupe: it is for games, not for {self.kind}")
-        if self.dedupe and self.once:
+        if self.dedupe and not self.dedupes_games and self.kind not in ("models", "npz"):
+            raise UsageError(f"dedupe: it is for games, models and npz, not for {self.kind}")
+        if self.dedupes_games and self.once:
             raise UsageError("dedupe: it needs the files that programs take from an inbox: remove `once`")
         if self.run and " " in self.run[0].partition("/")[0]:
             raise UsageError(

@@ -145,6 +145,8 @@ class Store:
         self.overlays = Overlays(holdings=self._holdings, live=live, expander=self._expander)
         self._is_open = False
         reserve = Reserve(holdings=self._holdings, space=self._space, spares=self._spares)
+        # Returns the user's files that may have a version's content. The deliveries set it.
+        self.users_files: Callable[[Record], Iterable[str]] = lambda record: ()
         self._receiving = Receiving(
             holdings=self._holdings,
             space=self._space,
@@ -189,6 +191,7 @@ class Store:
         self.take_over = self._publishing.take_over
         self.reserve = self._receiving.reserve
         self.older = self._receiving.older
+        self.secure = self._publishing.private_copies.secure
         self.copy_local = self._receiving.copy
         self.abandon = self._receiving.abandon
         self.release_reserve_if_short = reserve.release_if_short
@@ -553,7 +556,7 @@ class Store:
 
         `base` is the root of the locally stored delta base, or empty for none.
         """
-        return self._receiving.begin(record, manifest, base)
+        return self._receiving.begin(record, manifest, base, users_files=self.users_files(record))
 
     def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: bytes | None) -> bool | None:
         """Verify a chunk against the manifest, and against `hash_` if given, then write it.

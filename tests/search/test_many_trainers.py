@@ -1,8 +1,13 @@
 """Several trainers have, and take turns to save, the same names: real peers in virtual time."""
 
+import hashlib
+import io
 import os
 import re
+import time
+import zipfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -10,7 +15,9 @@ import yaml
 from waiting import until_async
 
 import ringgossip
-from tests.search.scenarios import MODELS, on
+from ringgossip.identity.authority import retire
+from ringgossip.storage.published.private_copies import PrivateCopies
+from tests.search.scenarios import MODELS, on, problems
 
 pytestmark = pytest.mark.linux
 NAME = "model.pth"
@@ -88,3 +95,186 @@ async def test_rule_of_the_guide_ends_only_that_model_of_replaced_trainers(start
     await trio.sleep(180)
     assert listed(p) == ["a/other.pth", "c/model.pth"] and has(p, last)
     assert sorted(stored(p.data)) == sorted([other, previous, last])
+
+
+# --- files that all hosts have --------------------------------------------------------------------
+
+DEDUPE = MODELS | {"dedupe": True}
+TRAINER = {"share": [DEDUPE | {"sidecars": [".sha256"]}], "deliver": [DEDUPE | {"replace": True}]}
+OLD = b"o" * SIZE
+
+
+async def find_at_start(start, *machines, content=OLD, name=NAME):
+    for machine in machines:
+        await machine.stop(cleanly=True)
+        os.utime(write(machine, content, name), (time.time() - 86400,) * 2)
+    time.sleep(0.03)  # until the files' times prove their content
+    for machine in machines:
+        await start(machine)
+    await trio.sleep(30)
+
+
+def backups(machine):
+    return [path.read_bytes() for path in machine.work.rglob(".ringgossip-backup*")]
+
+
+def received(machine):
+    return machine.peer.status()["counters"].get("chunk_bytes_received", 0)
+
+
+@on(a=TRAINER, b=TRAINER, c=TRAINER, p={"deliver": [DEDUPE]})
+async def test_model_that_all_hosts_find_is_published_once_and_never_sent(start, *hosts):
+    await find_at_start(start, *hosts)
+    assert len(listed(hosts[0])) == 1 and [received(host) for host in hosts] == [0] * 4
+    assert stored(hosts[3].data) == [OLD]
+
+
+@on(a=TRAINER, p={"deliver": [DEDUPE]})
+async def test_local_file_that_only_looks_equal_gives_an_intact_replica(start, a, p):
+    content = os.urandom(13 << 20)
+    write(p, b"other" + content[5:])
+    write(a, content)
+    replica = await p.peer.wait_for("models", NAME)
+    assert Path(replica.path).read_bytes() == content and 0 < received(p) < len(content) / 2
+
+
+@on(a=TRAINER, b=TRAINER, p=READER)
+async def test_equal_model_under_another_name_is_published_and_delivered(start, a, b, p):
+    await find_at_start(start, a)
+    await find_at_start(start, b, name="best.pth")
+    assert has(a, OLD, "best.pth") and has(b, OLD)
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_copy_survives_chmod_and_restart_and_gives_way_at_once(start, a, b):
+    await find_at_start(start, a, b)
+    path_of(b).chmod(0o600)
+    await trio.sleep(20)
+    await b.stop(cleanly=True)
+    await start(b)
+    await trio.sleep(20)
+    with trio.fail_after(15):
+        await promote(a, b)
+    assert listed(a) == ["a/model.pth"] and backups(b) == [OLD]
+
+
+@on(a=TRAINER, b={"share": [DEDUPE]}, p=READER)
+async def test_save_of_an_equal_model_counts(start, a, b, p):
+    await find_at_start(start, a, b)
+    await promote(a, p)
+    write(b, OLD)
+    await until_async(lambda: has(p, OLD))
+
+
+@on(a=TRAINER, b={"share": [DEDUPE]})
+async def test_copy_does_not_bring_a_withdrawn_model_back(start, a, b):
+    await find_at_start(start, a)
+    await a.peer.withdraw(f"models/a/{NAME}")
+    await trio.sleep(20)
+    await find_at_start(start, b)
+    assert listed(b) == [] and "original_withdrawn" in problems(b)
+
+
+@on(a=TRAINER, b=TRAINER, p=READER)
+async def test_copy_is_published_once_its_author_is_retired(start, a, b, p):
+    await find_at_start(start, a, b)
+    await a.stop()
+    b.peer.retire(retire(a.disk.with_name("authority"), "a")[0])
+    await until_async(lambda: listed(p) == ["b/model.pth"])
+
+
+@on(a=TRAINER, b={"share": [DEDUPE], "receive": [], "repair_after_seconds": 20}, p=READER)
+async def test_copy_is_published_once_its_version_is_lost(start, a, b, p):
+    await p.stop()
+    await find_at_start(start, a, b)
+    assert listed(b) == ["a/model.pth"]
+    await a.stop()
+    await start(p)
+    await until_async(lambda: has(p, OLD))
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_node_that_never_ends_its_turn_delays_neither_a_save_nor_a_drain(start, a, b):
+    a.peer._engine.advertise("judging:models", by=a)
+    await find_at_start(start, b, name="old.pth")
+    await promote(b, a)
+    assert listed(a) == ["b/model.pth"]
+    await b.peer.drain(10)
+    assert "b/old.pth" in listed(a)
+
+
+# --- taking turns ---------------------------------------------------------------------------------
+
+
+async def promote_with_checksum(trainer, reader):
+    write(trainer, content := os.urandom(SIZE))
+    checksum = hashlib.sha256(content).hexdigest().encode()
+    path_of(trainer, f"{NAME}.sha256").write_bytes(checksum)
+    await until_async(lambda: has(reader, content) and has(reader, checksum, f"{NAME}.sha256"))
+    await trio.sleep(10)
+    return content
+
+
+CANDIDATES = {
+    "share": [MODELS | {"match": "*.pth", "sidecars": [".sha256"], "mirror": True, "folders": False}],
+    "deliver": [DEDUPE | {"replace": True, "once": True}],
+}
+
+
+@pytest.mark.parametrize("settings", [TRAINER, CANDIDATES])
+def test_turns_bring_each_checksum_and_leave_no_backup(settings, tmp_path):
+    @on(a=settings, b=settings)
+    async def story(start, a, b):
+        await trio.sleep(5)
+        for trainer, reader in [(a, b), (b, a)] * 2:
+            await promote_with_checksum(trainer, reader)
+        assert backups(a) == backups(b) == []
+
+    story(tmp_path)
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_displaced_save_outlasts_a_crash_and_all_other_copies(start, a, b):
+    await trio.sleep(5)
+    first = await promote(a, b)
+    await promote(b, a)
+    await b.stop()
+    await a.stop()
+    await start(a)
+    await a.peer.rollback("models", NAME, to=1)
+    await until_async(lambda: has(a, first))
+    assert backups(a) == []
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_save_that_cannot_be_kept_gets_a_backup_which_status_counts(start, a, b):
+    def counted():
+        return [a.peer.status()["delivered"][key] for key in ("backups", "backup_bytes")]
+
+    await trio.sleep(5)
+    first = await promote(a, b)
+    with mock.patch.object(PrivateCopies, "_make", return_value=None):
+        await promote(b, a)
+    assert backups(a) == [first]
+    await until_async(lambda: counted() == [1, SIZE])
+    await a.stop(cleanly=True)
+    await start(a)
+    await until_async(lambda: counted() == [1, SIZE])
+    next(a.work.rglob(".ringgossip-backup*")).unlink()
+    await until_async(lambda: counted() == [0, 0])
+
+
+@pytest.mark.parametrize("dedupe", [True, False])
+def test_two_exporters_cause_a_warning_only_without_dedupe(dedupe, tmp_path):
+    exporter = {"share": [{"kind": "npz"}]}
+
+    @on(a=exporter, b=exporter, p={"deliver": [{"kind": "npz", "dedupe": dedupe}]})
+    async def story(start, a, b, p):
+        for trainer in a, b:
+            with zipfile.ZipFile(content := io.BytesIO(), "w") as archive:
+                archive.writestr("author", trainer.name)
+            write(trainer, content.getvalue(), "x.npz")
+            await trio.sleep(30)
+        assert has(p, content.getvalue(), "x.npz") and ("delivery_incomplete" in problems(p)) != dedupe
+
+    story(tmp_path)

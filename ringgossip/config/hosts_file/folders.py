@@ -74,10 +74,10 @@ def suggest_share(host: HostRules) -> Entries:
     if host.role in ("training", "coordinator"):
         models = {"kind": "models", "folder": folders["models"], "match": "*.pth", "sidecars": [".sha256"]}
         entries += [
-            models | {"exclude": [*left_out, "archive", "archived", f"/{_CANDIDATES}"]},
+            models | {"dedupe": True, "exclude": [*left_out, "archive", "archived", f"/{_CANDIDATES}"]},
             # The clean-up deletes old candidates, which ends them. Any other deleted model stays listed.
             models | {"match": _CANDIDATES, "mirror": True, "folders": False, "exclude": ["/*/*"]},
-            {"kind": "npz", "folder": folders["npz"], "match": "*.npz", "exclude": left_out},
+            {"kind": "npz", "folder": folders["npz"], "match": "*.npz", "dedupe": True, "exclude": left_out},
         ]
     return entries
 
@@ -96,9 +96,9 @@ def suggest_deliver(rules: ClusterRules, host: HostRules) -> Entries:
     entries: Entries = [
         {"kind": "games", "folder": f"{folders['games']}/synced", "match": "*.db", "dedupe": True},
         # `once`, because each host runs the clean-up, and may do so before the author.
-        {"kind": "models", "folder": folders["models"], "match": _CANDIDATES, "once": True},
-        {"kind": "models", "folder": folders["models"], "match": "*.pth"},
-        {"kind": "npz", "folder": folders["npz"], "match": "*.npz"},
+        {"kind": "models", "folder": folders["models"], "match": _CANDIDATES, "once": True, "dedupe": True},
+        {"kind": "models", "folder": folders["models"], "match": "*.pth", "dedupe": True},
+        {"kind": "npz", "folder": folders["npz"], "match": "*.npz", "dedupe": True},
         # The discovery expects a job's JSON Lines under the path that they have on their author.
         {"kind": "games", "folder": selfplay, "match": "*/*.jsonl", "by_node": False, "dedupe": True},
         # Programs append to one name directly in data/selfplay on each host, also on trainers. The readers

@@ -570,7 +570,9 @@ class Planner:
         self._contested[slot] = rivals, self.query.counting_of(rivals)
         present = self.users.get(slot.path) or self.entry(slot)
         lacking = {rival.origin for rival in rivals if not self.has(slot, rival.root.hex())}
-        if present is None:
+        rule = self.rule_for(slot)
+        # With `dedupe`, the user has said that several nodes export this name, and the latest is to count.
+        if present is None or (rule is not None and rule.dedupe and not KINDS[slot.kind].live):
             return
         others = [author for author in self.query.left_out(slot, present.key, now) if author in lacking]
         if others:

@@ -1,4 +1,4 @@
-"""`dedupe` on a `share:` entry: decide which files are only copies of another author's games.
+"""`dedupe` on a `share:` entry: decide which files are only copies of another author's.
 
 rsync has put a player's jobs on fifteen trainers. If each published them, programs would find every game
 sixteen times. So a file that we do not list, and that equals another author's version, is remembered as a
@@ -13,6 +13,9 @@ sixteen times. So a file that we do not list, and that equals another author's v
 | that version is lost | is judged again after `repair_after_seconds` |
 | this machine is drained, and too few others pledge to keep those games | is published |
 
+Programs load a model or npz by its name, and a save of one says which version is to count. So `NamedCopies`
+has narrower rules for those kinds.
+
 A *record* is the signed description of one version, and its *root* is the hash of the content. We *list* a
 name if we have published it, and it has not been withdrawn or expired. A machine is *drained* before it is
 shut down: it hands over the data that only it has.
@@ -22,12 +25,15 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.folders.sharing.settling import Seen
 from ringgossip.folders.sharing.turns import MAX_WAIT
 from ringgossip.protocol.catalog.authorship import ALONE, UNHEARD
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 
 _PROGRESS: Final = 1000  # more new records than the players of a cluster publish in `UNHEARD` seconds
@@ -84,13 +90,24 @@ class Copies:
         copy = self.remembered.get(name)
         return None if copy is None or self.is_ours(name) else copy
 
-    def original_of(self, root: bytes) -> Record | None:
+    def may_be_copy(self, name: str, seen: Seen) -> bool:
+        """Return whether a file is compared with other authors' versions before it is published."""
+        return not self.is_ours(name)
+
+    def equal_to(self, name: str, root: bytes) -> list[Record]:
+        """Return the known versions of which a file with this content may be a copy."""
+        return self._query.with_root(self._kind, root)
+
+    def is_missed(self, version: Record) -> bool:
+        """Return whether a version's copies have to be checked with `is_lost`."""
+        return version.key in self._query.fallbacks()
+
+    def original_of(self, name: str, root: bytes) -> Record | None:
         """Return another author's version with this content, if a file of ours need not be published for it.
 
         If we list that content too, the file may be ours under a new name, which has to replace the old one.
         """
-        query = self._query
-        equal = [record for record in query.with_root(self._kind, root) if self._carried_by(record)]
+        equal = [record for record in self.equal_to(name, root) if self._carried_by(record)]
         if any(record.origin == self._node for record in equal):
             return None
         return next(iter(equal), None)
@@ -98,7 +115,7 @@ class Copies:
     def is_orphan(self, name: str) -> bool:
         """Return whether a copy's original was withdrawn or retired, and no author lists it or its name."""
         query, copy = self._query, self.remembered[name]
-        equal = query.with_root(self._kind, copy.root)
+        equal = self.equal_to(name, copy.root)
         if any(not query.is_unlisted(record.key) for record in equal) or query.latest(self._kind, name):
             return False
         # A rename withdraws the old name too, but its games live on under the new one.
@@ -122,8 +139,15 @@ class Copies:
         since = self.lost if self._query.has_receiver(self._kind) else {}
         self.lost = {name: since.get(name, now) for name in names}
         wait = self._query.rule_settings().repair_after_seconds
-        wait += min(_STAGGER, wait) * crc32(self._node.encode()) / 2**32
-        return [name for name, lost_at in self.lost.items() if now > lost_at + wait]
+        stagger = min(_STAGGER, wait) * crc32(self._node.encode()) / 2**32
+        due = (
+            (name, lost_at + stagger + wait * self._may_return(name)) for name, lost_at in self.lost.items()
+        )
+        return [name for name, due_at in due if now > due_at]
+
+    def _may_return(self, name: str) -> bool:
+        """Return whether the version of a lost copy may come back with one of its holders."""
+        return True
 
     def _listed_as(self, version: Record) -> Record | None:
         """Return the newest record of a version's artifact, if it is listed and has that version's games."""
@@ -141,6 +165,56 @@ class Copies:
             return newest
         surviving = self._query.counting_of([newest])
         return surviving if surviving is not None and _has_games(surviving, version) else None
+
+
+class NamedCopies(Copies):
+    """Judges the files of an entry for models or npz. The differences from games are:
+
+    - Only a file that the first scan has found can be a copy, and only of a version with its name.
+    - A version that its author has withdrawn or let expire counts too. Otherwise each trainer that starts
+      would bring a rejected model back.
+    - A retired author's version is treated as lost, so that the cluster keeps a model of that name.
+    """
+
+    def is_ours(self, name: str) -> bool:
+        """Return whether our version counts. If not, rsync may have put another trainer's at its path."""
+        counting = self._query.latest(self._kind, name)
+        return counting is not None and counting.origin == self._node and not is_rollback(counting)
+
+    def may_be_copy(self, name: str, seen: Seen) -> bool:
+        """`chown -R` changes the signature of a remembered copy, but is no save."""
+        copy = self.known(name)
+        is_same_file = copy and copy.state and Signature.unpack(copy.state).same_file(seen.signature)
+        return bool(is_same_file) or (seen.preexisting and not self.is_ours(name))
+
+    def equal_to(self, name: str, root: bytes) -> list[Record]:
+        versions = dict.fromkeys((*self._query.named(self._kind, name), *super().equal_to(name, root)))
+        return [version for version in versions if (version.name, version.root) == (name, root)]
+
+    def original_of(self, name: str, root: bytes) -> Record | None:
+        equal = [version for version in self.equal_to(name, root) if version.origin != self._node]
+        return next(
+            (version for version in equal if self._carried_by(version) or self._was_ended(version)), None
+        )
+
+    def is_missed(self, version: Record) -> bool:
+        return super().is_missed(version) or self._is_retired(version)
+
+    def is_lost(self, versions: Iterable[Record]) -> bool:
+        return not any(self._carried_by(version) or self._was_ended(version) for version in versions)
+
+    def _may_return(self, name: str) -> bool:
+        equal = self.equal_to(name, self.remembered[name].root)
+        return not equal or not all(map(self._is_retired, equal))
+
+    def _is_retired(self, version: Record) -> bool:
+        return self._query.unlisted(version) is Unlisted.RETIRED
+
+    def _was_ended(self, version: Record) -> bool:
+        newest = self._query.record(version.key) or version
+        if why := self._query.unlisted(newest):
+            return why in (Unlisted.WITHDRAWN, Unlisted.EXPIRED)
+        return version.sequence <= newest.life.since
 
 
 def _has_games(later: Record, version: Record) -> bool:

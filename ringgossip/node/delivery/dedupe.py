@@ -126,7 +126,7 @@ class Dedupe:
                 rule = next(
                     (rule for rule in planner.rules if rule.matches(entry.key.kind, entry.key.name)), None
                 )
-                if rule is None or not rule.dedupe or entry.key in renamed or not entry.holds(record):
+                if rule is None or not rule.dedupes_games or entry.key in renamed or not entry.holds(record):
                     continue
                 other = Slot.of(entry.key, rule.by_node)
                 if (planner, other) != (self._planner, slot) and exists(folder / other.path):
@@ -156,7 +156,7 @@ class Dedupe:
         self._listing_due = math.inf if self._orders.is_scanned() else began + rest
 
     def _unreported(self) -> Iterator[tuple[str, os.stat_result]]:
-        rules = [rule for rule in self._planner.rules if rule.dedupe]
+        rules = [rule for rule in self._planner.rules if rule.dedupes_games]
         pending = [""]
         while pending:
             parent = pending.pop()
@@ -177,7 +177,7 @@ class Dedupe:
             return False
         names = path, path.partition("/")[2], path.rpartition("/")[2]
         is_selected = any(fits(name, rule.match) for rule in rules for name in names)
-        return is_selected and not any(share.dedupe for share in self._orders.shares_at(path))
+        return is_selected and not any(share.dedupes_games for share in self._orders.shares_at(path))
 
     @property
     def needs_polls(self) -> bool:

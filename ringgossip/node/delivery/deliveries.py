@@ -66,6 +66,7 @@ class Deliveries:
         self._destinations: dict[Path, Destination] = {}
         self._stale = trio.Event()
         self.local_games = LocalGames(engine, self._mark)
+        engine.store.users_files = self.local_games.likely_equal
         self.written_links = WrittenLinks(engine, self._all)
         self.rules_changed()
         engine.events.subscribe(self._hear)
@@ -191,11 +192,14 @@ class Deliveries:
             for destination in destinations
             for path, why in destination.problems.items()
         )
+        backups = {path: size for folder in destinations for path, size in folder.backups().items()}
         return {
             "rules": len(self._engine.config.deliver),
             "count": sum(destination.count for destination in destinations),
             "blocked": sum(len(destination.problems) for destination in destinations),
             "files": list(islice(problems, MAX_LISTED)),
+            "backups": len(backups),
+            "backup_bytes": sum(backups.values()),
             "commands_waiting": self._commands.waiting,
             "commands_failed": self._commands.failures(),
         }

@@ -148,6 +148,10 @@ class Destination:
         """The number of delivered files and folders, sidecars included."""
         return self.planner.entries.present
 
+    def backups(self) -> dict[str, int]:
+        """Return the size of each file that a delivery has set aside."""
+        return {} if self._files is None else self._files.backups.sizes.copy()
+
     def sharing_journals(self) -> list[Path]:
         """Return the copies of databases that are replaced although their readers use a WAL."""
         return [] if self._files is None else [self.folder / path for path in self._files.sharing_journals()]
@@ -314,7 +318,7 @@ class Destination:
 
     async def _await_local_games(self) -> None:
         """With `dedupe`, wait until the node knows which games it has."""
-        if not any(rule.dedupe for rule in self.planner.rules):
+        if not any(rule.dedupes_games for rule in self.planner.rules):
             return
         self._dedupe.rules_changed()
         with trio.move_on_after(_OPEN_SECONDS):
@@ -352,7 +356,7 @@ class Destination:
         if (slot := self.planner.slot_of(entry.key)) is not None:
             return slot.path != path
         rules = (other.planner.rule_for(entry.key) for other in self._all())
-        has_moved = entry.is_link and any(rule is not None and rule.dedupe for rule in rules)
+        has_moved = entry.is_link and any(rule is not None and rule.dedupes_games for rule in rules)
         return has_moved and not self._has_writer(entry)
 
     def _is_small(self, path: str) -> bool:
@@ -368,6 +372,8 @@ class Destination:
             entry = entries.get(path)
             if entry is not None and (slot := self.planner.slot_of(entry.key)) and slot not in self._pending:
                 self.planner.mark(slot)
+        if files.backups.needs_polls:
+            await self._thread.call(files.backups.poll)
         if self._dedupe.needs_polls:
             for slot in await self._thread.call(self._dedupe.changed):
                 self.planner.mark(slot)
@@ -446,13 +452,13 @@ class Destination:
     async def _end(self, files: DeliveryFolder, turn: _Turn) -> None:
         """Do what follows a delivery, or schedule the slot's retry if the turn has failed."""
         slot = turn.slot
-        if turn.rule is not None and turn.rule.dedupe:
+        if turn.rule is not None and turn.rule.dedupes_games:
             self._dedupe.checked(slot, turn.before)
         if turn.error is None and turn.rule is not None and slot not in self._pending:
             try:
                 self.planner.checked(slot, turn.before, trio.current_time())
                 await self._announcer.queue(files, turn.rule, slot)
-                if turn.rule.dedupe:
+                if turn.rule.dedupes_games:
                     await self._prefixes.checked(files, turn.rule, slot)
             except Exception as error:
                 turn.error = error
@@ -558,14 +564,14 @@ class Destination:
             case PutVersion(not_before=due) if now < due:
                 self._pending[slot] = _Pending(due)
             case PutVersion() as place:
-                if rule.dedupe:
+                if rule.dedupes_games:
                     place = place._replace(record=await self._prefixes.longest(slot, place.record))
                 turn.record = place.record
                 turn.swap = place.swap.slots
                 turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))
-                if rule.dedupe and (longer := await self._prefixes.longer_file(slot, place.record)):
+                if rule.dedupes_games and (longer := await self._prefixes.longer_file(slot, place.record)):
                     turn.job = self._dedupe.in_favour_of(files, slot, longer)
-                elif rule.dedupe and turn.job is not None:
+                elif rule.dedupes_games and turn.job is not None:
                     turn.job = self._dedupe.unless_present(files, slot, place.record, turn.job)
 
     def _is_restored_original(self, entry: Entry) -> bool:

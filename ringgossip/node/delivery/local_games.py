@@ -1,6 +1,6 @@
 """What the folders with `dedupe` have, across all `share:` and `deliver:` entries of one peer."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
@@ -10,7 +10,10 @@ import trio
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.selection import selection_of
+from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.storage.delivery.equal_files import EqualFiles
 
 
@@ -20,7 +23,7 @@ class LocalGames:
     def __init__(self, engine: Engine, mark: Callable[[ArtifactKey], None]) -> None:
         """`mark` schedules a check of an artifact's deliveries."""
         self.files = EqualFiles(engine.store.copy_rows, is_embedded=engine.is_embedded)
-        self.unscanned = {share for share in engine.config.share if share.dedupe}
+        self.unscanned = {share for share in engine.config.share if share.dedupes_games}
         self.unreadable: set[str] = set()  # shared files whose last publication has failed
         self._engine = engine
         self._mark = mark
@@ -53,7 +56,7 @@ class LocalGames:
         """Schedule the deliveries of a content, for which a file may no longer stand in."""
         if root is None:
             return
-        for kind in {rule.kind for rule in self._engine.config.deliver if rule.dedupe}:
+        for kind in {rule.kind for rule in self._engine.config.deliver if rule.dedupes_games}:
             for record in self._engine.core.query.with_root(kind, root):
                 self._mark(record.key)
 
@@ -64,12 +67,35 @@ class LocalGames:
         """
         for share in self._engine.config.share:
             path = f"{share.folder.absolute()}/{record.name}"
-            if share.dedupe and self.files.is_unread(path) and path not in self.unreadable:
+            if share.dedupes_games and self.files.is_unread(path) and path not in self.unreadable:
                 with suppress(OSError):
                     may_be_equal = Path(path).stat().st_size <= record.size <= size_with_wal(Path(path))
                     if may_be_equal and not self.files.can_compare(path):
                         return True
         return False
+
+    def likely_equal(self, record: Record) -> Iterator[str]:
+        """Yield the user's files from which a download may be copied. Thread-safe, and blocks.
+
+        Only folders with `dedupe` are tried, because a file server that hangs would hold the download up.
+        """
+        config = self._engine.config
+        rules = (rule for rule in config.deliver if rule.dedupe and rule.matches(record.kind, record.name))
+        shares = (share for share in config.share if share.dedupe and share.kind == record.kind)
+        paths = [
+            self.files.with_root(record.root),
+            *(f"{rule.folder}/{Slot.of(record.key, rule.by_node).path}" for rule in rules),
+            # These are not read before our turn, by which time the download has begun.
+            *(
+                f"{share.folder}/{record.name}"
+                for share in shares
+                if selection_of(share).selects(record.name)
+            ),
+        ]
+        for path in dict.fromkeys(filter(None, paths)):
+            with suppress(OSError):
+                if not KINDS[record.kind].live or self.files.can_compare(path):
+                    yield path
 
     def claim(self, root: bytes) -> bool:
         """Reserve a content for one delivery; return False if another is placing it. Thread-safe."""

@@ -19,6 +19,7 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import LocalCopy, Order, Unsettled
+from ringgossip.storage.delivery.own_saves import keep_in_store
 
 # How long a user's file must be unchanged before `replace:` renames it, so that its writer is done and the
 # record of the new version's sidecars has arrived.
@@ -61,7 +62,7 @@ class Orders:
 
     def is_scanned(self) -> bool:
         """Return whether the folder itself is shared with `dedupe`."""
-        return any(share.dedupe and top == self.real for top, share in self._shares or ())
+        return any(share.dedupes_games and top == self.real for top, share in self._shares or ())
 
     def source_of(self, ours: Record) -> Path | None:
         """Return the path from which we last published a name, in its resolved folder. Blocks."""
@@ -146,6 +147,7 @@ class Orders:
         equal_paths = self._equal_paths(rule, slot, record)
         # After a fail-over, a mirror's own `last.ckpt` gives way, provided that it is safe elsewhere.
         is_safe = own is not None and not core.query.unlisted(own) and core.query.is_safe(own)
+        keep_save = self._keeper_of(own) if rule.dedupe and own is not None and is_listed else None
 
         def work() -> Order | None:
             original = self.original(slot, record)
@@ -174,6 +176,8 @@ class Orders:
                 settle=_REPLACE_SECONDS if rule.replace else 0.0,
                 grace=max(settle, default=0.0),
                 published=own,
+                copied=self._original_of_copy(shares, record),
+                keep_in_store=keep_save,
                 supersedes=mirrored and is_safe and not KINDS[record.kind].live,
                 suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
                 checksums=tuple(suffix for suffix in CHECKSUMS if fits(record.name + suffix, rule.match)),
@@ -184,6 +188,18 @@ class Orders:
             )
 
         return work
+
+    def _keeper_of(self, own: Record) -> Callable[[], dict[str, bytes] | None] | None:
+        """Return `Order.keep_in_store` if our version is a save. A file that was only found gets a backup."""
+        if KINDS[own.kind].live or own.is_folder or own.life.preexisting:
+            return None
+        return partial(keep_in_store, self._engine.store, own, self._engine.core.query.sidecars(own)[1])
+
+    def _original_of_copy(self, shares: list[ShareFolder], record: Record) -> Record | None:
+        """Return the version for which `dedupe` has left our file of this name unpublished. Blocks."""
+        named = (share for share in shares if share.dedupe and not share.dedupes_games)
+        paths = (f"{share.folder.absolute()}/{record.name}" for share in named)
+        return next(filter(None, map(self._engine.store.copy_rows.original, paths)), None)
 
     def _equal_paths(self, rule: DeliverRule, slot: Slot, record: Record) -> frozenset[str]:
         """Return the resolved paths of the other models that are to get this slot's content, or its next."""

@@ -96,7 +96,8 @@ class Attempts:
         for name in files.keys() & self.settling.unfinished.keys():  # It has changed in the queue.
             self.settling.seen[name].busy = False
             del files[name]
-        states = {} if self.copies is None else await self.copies.states(files, self.workers)
+        scanned = {name: self.settling.seen[name] for name in files}
+        states = {} if self.copies is None else await self.copies.states(scanned, self.workers)
         for name, state in states.items():
             is_whole = name not in self.stray_wals.by_name
             if self.copies is not None and is_whole and (root := self.copies.unchanged_root(name, state)):
@@ -237,7 +238,7 @@ class Attempts:
             if self.records is not None:
                 self.records.delivered(name)
             if self.copies is not None:
-                self.copies.forget_content(name)
+                self.copies.note_delivered(name)
             self.settling.refused.pop(name, None)
         return True
 

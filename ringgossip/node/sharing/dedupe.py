@@ -4,7 +4,7 @@
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -19,10 +19,12 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
+from ringgossip.events import Event, NodeRetired
 from ringgossip.folders.mirror.save_report import publish_command
-from ringgossip.folders.sharing.copies import Copies, Copy
+from ringgossip.folders.sharing.copies import Copies, Copy, NamedCopies
 from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.folders.sharing.turns import Turn
+from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.engine import Engine
@@ -49,12 +51,21 @@ class SharedCopies:
         self._query = engine.core.query
         self._rows = engine.store.copy_rows
         self._local = local
-        self._copies = Copies(share.kind, engine.core, trio.current_time())
+        self._has_games = KINDS[share.kind].has_games
+        self._copies = (Copies if self._has_games else NamedCopies)(
+            share.kind, engine.core, trio.current_time()
+        )
         self._started_ns = int(wall_time() * 1e9)
         self._has_turn = False
         self._orphans: Survey[list[str]] = Survey()
         self._unconfirmed: set[str] = set()  # A drain has these published, although they have an original.
         self._is_loaded = trio.Event()
+        self._may_be_retired = not self._has_games  # whether the originals have to be checked for that
+        if not self._has_games:
+            engine.events.subscribe(self._hear)
+
+    def _hear(self, event: Event) -> None:
+        self._may_be_retired |= isinstance(event, NodeRetired)
 
     def _path(self, name: str) -> str:
         return f"{self._folder}/{name}"
@@ -73,11 +84,11 @@ class SharedCopies:
         )
         found = []
         if orphans:
-            text = f"{self._first_of(orphans)} is not published: it is a copy of games that were withdrawn"
-            remedy = f"if others still need them, run `{publish_command(self._share, orphans[0])}`"
+            text = f"{self._first_of(orphans)} is not published: it is a copy of a withdrawn version"
+            remedy = f"if others still need it, run `{publish_command(self._share, orphans[0])}`"
             found.append(problem("original_withdrawn", text, remedy))
         if lost := [name for name in copies.lost if name in copies.remembered]:
-            text = f"{self._first_of(lost)} is not published: it is a copy of games that no living node holds"
+            text = f"{self._first_of(lost)} is not published: it is a copy of a version that is lost"
             remedy = f"wait for `repair_after_seconds`, or run `{publish_command(self._share, lost[0])}`"
             found.append(problem("original_lost", text, remedy))
         return found
@@ -100,7 +111,9 @@ class SharedCopies:
             copy, seen = self._copies.known(name), settling.seen.get(name)
             if copy is not None and copy.state == signature.pack() and signature.tick == FINE_TICK:
                 content = Target.of(self._share.kind, name, copy.root.hex())
-                settling.seen.setdefault(name, Seen(signature, now, done=signature, content=content))
+                seen = settling.seen.setdefault(name, Seen(signature, now))
+                if seen.signature == signature and not seen.busy:
+                    seen.done, seen.content = signature, content
                 self._local.note_root(self._path(name), copy.root)
             elif seen is not None and seen.done == signature:
                 ours = self._query.record(ArtifactKey(self._share.kind, self.node, name))
@@ -120,7 +133,7 @@ class SharedCopies:
         """Return whether a file waits for `take_turn`. A new one does not wait for the old records."""
         if self._has_turn or seen.is_active or seen.signature.mtime >= self._started_ns:
             return False
-        return not self._copies.is_ours(name)
+        return self._copies.may_be_copy(name, seen)
 
     async def take_turn(self, settling: Settling, begin: Callable[[], None]) -> None:
         """Call `begin` once the old files can be judged, and have later nodes wait until they are."""
@@ -152,9 +165,11 @@ class SharedCopies:
 
     # --- publications -----------------------------------------------------------------------------
 
-    async def states(self, names: Collection[str], workers: Workers) -> dict[str, bytes]:
+    async def states(self, files: Mapping[str, Seen], workers: Workers) -> dict[str, bytes]:
         """Return the `content_state` of the files that may be copies. Call this before they are read."""
-        paths = {name: self._path(name) for name in names if not self._copies.is_ours(name)}
+        paths = {
+            name: self._path(name) for name, seen in files.items() if self._copies.may_be_copy(name, seen)
+        }
         if not paths:
             return {}
         return await workers.call(lambda: {name: content_state(path) for name, path in paths.items()})
@@ -167,7 +182,7 @@ class SharedCopies:
     def take_as_copy(self, state: bytes, prepared: Prepared) -> bool:
         """Judge a file that was read in this state; return True if it is now remembered as a copy."""
         name, copies = prepared.name, self._copies
-        before, original = copies.known(name), copies.original_of(prepared.root)
+        before, original = copies.known(name), copies.original_of(name, prepared.root)
         is_same_copy = before is not None and before.root == prepared.root
         if copies.is_ours(name) or name in self._unconfirmed or (original is None and not is_same_copy):
             return False
@@ -199,8 +214,13 @@ class SharedCopies:
         self._local.unreadable.add(self._path(name))
 
     def forget_content(self, name: str) -> None:
-        """Report that a file is gone, or is a delivery."""
+        """Report that a file is gone."""
         self._local.forget(self._path(name))
+
+    def note_delivered(self, name: str) -> None:
+        """Report that a delivery has taken a file's path."""
+        self.forget_content(name)
+        self._forget_copy(name)
 
     def _forget_copy(self, name: str) -> None:
         if self._copies.remembered.pop(name, None):
@@ -215,14 +235,15 @@ class SharedCopies:
         suspects: dict[str, list[Record]] = {}  # the copies of those artifacts
         while True:
             await trio.sleep(_LOSS_POLL + rest_after(len(suspects)))
-            if fallbacks != self._query.fallbacks():
+            if self._may_be_retired or fallbacks != self._query.fallbacks():
                 fallbacks = dict(self._query.fallbacks())
-                is_concerned = any(key.kind == self._share.kind for key in fallbacks)
+                is_concerned = not self._has_games or any(key.kind == self._share.kind for key in fallbacks)
+                self._may_be_retired = False
                 equal = await self._equal_versions(self._copies.remembered if is_concerned else ())
                 suspects = {
                     name: versions
                     for name, versions in equal.items()
-                    if any(version.key in fallbacks for version in versions)
+                    if any(map(self._copies.is_missed, versions))
                 }
             lost = (
                 name for name in suspects if name in settling.seen and self._is_lost(name, suspects[name])
@@ -235,7 +256,7 @@ class SharedCopies:
         copy = self._copies.known(name)
         if copy is None or copy.root != versions[0].root:
             return False
-        return self._copies.is_lost([*versions, *self._query.with_root(self._share.kind, copy.root)])
+        return self._copies.is_lost([*versions, *self._copies.equal_to(name, copy.root)])
 
     async def confirm(self, settling: Settling, names: Iterable[str], scan: Callable[[], None]) -> list[str]:
         """If this machine will not return, have the drain confirm the copies among these files.
@@ -279,7 +300,7 @@ class SharedCopies:
                 await trio.lowlevel.checkpoint()
             if (copy := self._copies.known(name)) is None:
                 continue
-            versions = found[name] = self._query.with_root(self._share.kind, copy.root)
+            versions = found[name] = self._copies.equal_to(name, copy.root)
             if all(self._query.is_unlisted(version.key) for version in versions):
                 with suppress(StoreError):  # The catalog forgets superseded versions, but the row has one.
                     row = await self._engine.pools.index.call(partial(self._rows.original, self._path(name)))
@@ -291,4 +312,7 @@ class SharedCopies:
         self._forget_copy(name)
         if (seen := settling.seen.get(name)) is not None:
             seen.done_at = seen.tried_at = -math.inf
+            seen.preexisting |= (
+                not self._has_games
+            )  # No program has saved it, so it must displace nothing newer.
             settling.try_again(name)

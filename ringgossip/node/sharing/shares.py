@@ -206,7 +206,9 @@ class Shares:
         )
         publish_tiny, sidecars = partial(self._publish, tiny, share=share), None
         if share.sidecars or share.mirrors_models:
-            sidecars = Sidecars(share, engine, publish_tiny, scanners, self.skipped, self._deliveries.knows)
+            sidecars = Sidecars(
+                share, engine, publish_tiny, scanners, self.skipped, self._deliveries.is_as_delivered
+            )
             nursery.start_soon(keep_running, f"sidecars in {share.folder}", sidecars.run)
         tree = None
         if not needs_whole_scans(share, engine.config.share):

@@ -90,7 +90,7 @@ class Sidecars:
         publish: Callable[[Sequence[Publication]], Awaitable[Sequence[Outcome]]],
         workers: Workers,
         skipped: Skipped,
-        is_delivered: Callable[[Path], bool],
+        is_delivered: Callable[[Path, Signature], bool],
     ) -> None:
         self._share = share
         self._query = engine.core.query
@@ -194,7 +194,8 @@ class Sidecars:
         for suffix in self._share.sidecars:
             with suppress(OSError):
                 path = self._share.folder / f"{name}{suffix}"
-                if path.stat().st_mtime_ns > signature.mtime and not self._is_delivered(_resolved(path)):
+                sidecar = Signature.of(path.stat())
+                if sidecar.mtime > signature.mtime and not self._is_delivered(_resolved(path), sidecar):
                     return True
         return False
 
@@ -234,7 +235,7 @@ class Sidecars:
                     if _age(file.signature.ctime) >= settle:
                         problems[suffix] = f"it is older than {file.path.name}; write it after that file"
                     continue
-                if self._is_delivered(_resolved(path)) or self._is_delivered(path.resolve()):
+                if self._is_delivered(path.resolve(), signature):
                     continue
                 # A shell creates an empty file long before `sha256sum` writes to it. A sidecar that changes
                 # may have been written for the next version of the file, which is about to follow.

@@ -478,9 +478,9 @@ class SharedFolder:
         """Note which files existed at startup, and which of them are already published."""
         if self._names is not None and KINDS[self.share.kind].has_games:
             await self._names.first_scan_of_games(self.settling, found, now)
-            if self._copies is not None:
-                await self._copies.first_scan(self.settling, found, now)
         elif self._names is not None:
             done = await self._names.first_scan(self.settling, found, now)
             if self._sidecars is not None:
                 self._sidecars.unchanged(done)
+        if self._copies is not None:
+            await self._copies.first_scan(self.settling, found, now)

@@ -52,6 +52,7 @@ class Batch:
         self._taken: dict[str, Lane] = {}  # by the order's path
         self.rounds = Rounds(folder, ledger)
         self.new_folders = NewFolders(folder)
+        self.backed_up: list[str] = []  # the paths at which a user's file has made way
         self.failure = ""  # the first path whose copy has failed
         self.reserve = 0  # bytes that copies must leave free; set with the first lane
 
@@ -105,6 +106,7 @@ class Batch:
         journals = sqlite_files.JOURNAL_SUFFIXES if is_database else ()
         if found.users:
             back_up(target, journals, keep_name=True, is_superseded=found.is_superseded)
+            self.backed_up.append(path)
         if found.ours and is_database and has_commits(target):
             raise Unsettled(RACED)  # A commit in WAL mode leaves the signature unchanged.
         if found.ours and found.ours.header and new.header:  # Links have no header.

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.durable import sync_file
+from ringgossip._base.log import log
 from ringgossip.content.folders import Listing
 from ringgossip.content.order import is_older, numbers
 from ringgossip.content.saves import is_committed
@@ -48,7 +49,7 @@ from ringgossip.storage.delivery.takings import Takings
 from ringgossip.storage.delivery.users_files import going_back_text, would_go_back
 from ringgossip.storage.files.disk import Signature, Steps, set_mtime
 from ringgossip.storage.files.folders import list_folder, scan
-from ringgossip.storage.files.openers import has_opener
+from ringgossip.storage.files.openers import has_opener, has_writer
 from ringgossip.storage.files.sqlite_files import are_unused, journals_of
 
 _LINK_SECONDS: Final = 10.0  # in which the next version of a symlink's target may still be announced
@@ -312,6 +313,7 @@ class Delivery:
         if changes:
             after = after._replace(run_due=self._order.run)
             outdated = self._sidecars.outdated(self._is_new, found.is_superseded, is_users=bool(found.users))
+            found = self._without_backup(found)
             lane = self._batch.lane(self._order)
             if self._order.link and found.ours is not None and found.ours.target == self._wanted.target:
                 yield from self._keep_link(found, outdated)
@@ -319,6 +321,20 @@ class Delivery:
                 placed = yield from self._replace(found, outdated, lane)
         yield from self._batch.conclude(self._order, self._path, after, found, placed)
         return changes
+
+    def _without_backup(self, found: Found) -> Found:
+        """Treat the user's file as ours, if it is a published save that the store now holds on its own."""
+        order, file = self._order, self._folder / self._path
+        if not (found.users and order.published and order.keep_in_store) or file.is_symlink():
+            return found
+        content = Content.of(order.published)
+        if not self._ownership.has(self._path, found.users, content) or has_writer(file):
+            return found
+        if (sidecars := order.keep_in_store()) is None:
+            log.warning("%s cannot be copied into the data folder, so it gets a backup", file)
+            return found
+        self._sidecars.in_store = sidecars
+        return found._replace(ours=content)
 
     def _intent(self, found: Found) -> Entry:
         """Return the entry for step 2."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from ringgossip._base.log import log
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.adoption import adopt, ledger_file
+from ringgossip.storage.delivery.backup_files import BackupFiles
 from ringgossip.storage.delivery.batch import Batch
 from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.delivery import Delivery
@@ -58,7 +59,8 @@ class DeliveryFolder:
         with contextlib.suppress(OSError):  # The first delivery reports an unusable folder.
             self._recovery.recover_all()
 
-        self.old_copies = OldCopies(self._ownership)
+        self.backups = BackupFiles(folder)
+        self.old_copies = OldCopies(self._ownership, self.backups)
 
         # What one part does alone.
         self.owns = self._ownership.owns
@@ -79,6 +81,7 @@ class DeliveryFolder:
         """
         self._ownership.may_lack_labels = adopt(self.folder, self._data, self.ledger, retired)
         self._labels.add(list(self.ledger.entries))
+        self.backups.expect_beside(["", *self.ledger.entries])
 
     def deliver_all(self, orders: Sequence[Order]) -> list[bool | Exception]:
         """Make each path and its sidecars hold what its order says; return whether that changed anything.
@@ -98,6 +101,7 @@ class DeliveryFolder:
             recovery=self._recovery,
         )
         outcomes = in_step(batch.recovering(order, self._delivery(order, batch).run()) for order in orders)
+        self.backups.expect_beside(batch.backed_up)
         sidecars = self.ledger.entries.sidecars
         self._labels.add(path for order in orders for path in (order.path, *sidecars(order.path)))
         with contextlib.suppress(OSError):

@@ -11,6 +11,7 @@ from ringgossip._base.descriptors import open_fd
 from ringgossip._base.log import log
 from ringgossip.protocol.catalog.delivered import Content
 from ringgossip.storage.delivery.appending import Chunks
+from ringgossip.storage.delivery.backup_files import BackupFiles
 from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.order import RACED, Blocked, Unsettled
 from ringgossip.storage.delivery.ownership import Ownership
@@ -47,7 +48,8 @@ def remove_earlier_backup(file: Path, lines: Chunks) -> None:
 class OldCopies:
     """The old copies that are not at a delivery's own path. Methods raise `OSError`."""
 
-    def __init__(self, ownership: Ownership) -> None:
+    def __init__(self, ownership: Ownership, backups: BackupFiles) -> None:
+        self._backups = backups
         self._ownership = ownership
 
     def set_aside(self, file: Path, lines: Chunks) -> None:
@@ -61,6 +63,7 @@ class OldCopies:
             raise Blocked(f"has all lines of {file}, which may have a writer: close that and move it away")
         remove_earlier_backup(file, lines)
         backup = back_up(file, is_superseded=True)
+        self._backups.expect_beside([str(file)])
         self._ownership.forget(str(file))
         if not is_same(backup, signature, is_lines=True):
             # A program has opened it meanwhile. If it has also begun a new file, both must be published.

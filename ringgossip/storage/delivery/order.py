@@ -59,7 +59,10 @@ class Order:
     # `published`, our own newest version of this name.
     grace: float = 0.0
     published: Record | None = None
-    supersedes: bool = False  # A file with that content becomes a backup, even without `replace`.
+    copied: Record | None = None  # Nor does a file wait that `dedupe` has taken for a copy of this version.
+    # Set if a file with the content of `published` needs no backup: see `own_saves.py`.
+    keep_in_store: Callable[[], dict[str, bytes] | None] | None = None
+    supersedes: bool = False  # A file with the published content gives way, even without `replace`.
     suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
     checksums: tuple[str, ...] = ()  # the suffixes of those that the rule selects under their own names
     once: bool = False  # Note what a program takes away, instead of delivering it again.

@@ -243,7 +243,8 @@ class Ownership:
     def _settle_seconds(self, path: str, signature: Signature, order: Order) -> float:
         if path != order.path:
             return order.settle  # A sidecar is not published on its own.
-        if order.published is not None and self.has(path, signature, Content.of(order.published)):
+        known = filter(None, (order.published, order.copied))
+        if any(self.has(path, signature, Content.of(version)) for version in known):
             return order.settle
         return order.settle + order.grace
 

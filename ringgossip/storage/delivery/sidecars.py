@@ -38,6 +38,7 @@ class Sidecars:
         self._ownership = ownership
         self._remover = remover
         self._new: dict[str, bytes] = {}  # by path
+        self.in_store: dict[str, bytes] = {}  # by suffix: those of the user's save that need no backup
 
     def read(self) -> None:
         """Load and verify the order's bundle, if it has one."""
@@ -107,9 +108,18 @@ class Sidecars:
     def vacate(self, paths: Iterable[str], is_superseded: bool) -> None:
         """Delete those of the `outdated` sidecars that are ours, and rename the others to backups."""
         for path in paths:
+            if (data := self.in_store.get(path.removeprefix(self._order.path))) is not None:
+                self._adopt(path, Content.of_bytes(data))
             is_deleted = self._remover.remove_one(path)
             if not is_deleted and os.path.lexists(self._folder / path):
                 back_up(self._folder / path, is_superseded=is_superseded)
+                self._batch.backed_up.append(path)
+
+    def _adopt(self, path: str, content: Content) -> None:
+        """Make a user's sidecar ours, if it has this content."""
+        if (users := self._ownership.inspect(path).users) and self._ownership.has(path, users, content):
+            entry = Entry(self._order.source.record.key, contents=(content,), subject=self._order.path)
+            self._ledger.put(path, entry)
 
     def place(self) -> Steps[bool]:
         """Make the delivered sidecars equal the bundle; return whether that changed anything."""

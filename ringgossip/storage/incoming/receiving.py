@@ -5,7 +5,7 @@
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from threading import RLock
 from typing import Final
@@ -172,7 +172,14 @@ class Receiving:
                     return self._holdings.manifests.get(place.root)
         return None
 
-    def begin(self, record: Record, manifest: Manifest, base: bytes, obstacle: str = "") -> tuple[int, int]:
+    def begin(
+        self,
+        record: Record,
+        manifest: Manifest,
+        base: bytes,
+        obstacle: str = "",
+        users_files: Iterable[str] = (),
+    ) -> tuple[int, int]:
         """Create or resume the partial file; return the chunks it has, and those that `copy` will try.
 
         `base` is the root of the delta base, or empty if chunks will not arrive as deltas.
@@ -215,7 +222,9 @@ class Receiving:
             row = partial.row()
             partial.row_committed = self._index.call(lambda database: tables.put_partial(database, row))
             siblings = redo + self._siblings(record)
-            plan = Reuse(self._holdings, partial, orphan_of(self._holdings, record), siblings)
+            if KINDS[record.kind].live and self._holdings.table.before(record) is not None:
+                users_files = ()  # An update must not wait for the user's disk.
+            plan = Reuse(self._holdings, partial, orphan_of(self._holdings, record), siblings, users_files)
         except BaseException:
             for source in redo:
                 source.close()

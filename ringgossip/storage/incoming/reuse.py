@@ -1,17 +1,18 @@
 """Find the chunks of a new version that are already stored locally, and copy them into its partial file.
 
-Other versions of the same artifact are compared by position first, since databases change pages in place. The
-remaining chunks are looked up by hash in the whole store. The kernel copies runs of adjacent chunks, sharing
-blocks where the file system can, while a second thread reads them back and hashes them. This verifies the new
-file itself, whatever happens to the old one. Measured for 1 GiB: 1.7 CPU seconds on two cores, against 2.6 on
-one core when copying through our own memory.
+Other versions of the same artifact are compared by position first, since databases change pages in place. A
+user's file that seems to be equal is next, and the remaining chunks are looked up by hash in the whole store.
+
+The kernel copies runs of adjacent chunks, sharing blocks where the file system can, while a second thread
+reads them back and hashes them. This verifies the new file itself, whatever happens to the old one. Measured
+for 1 GiB: 1.7 CPU seconds on two cores, against 2.6 on one core when copying through our own memory.
 """
 
 import errno
 import os
 import stat
-from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial as bound
 from pathlib import Path
@@ -31,6 +32,7 @@ from ringgossip.storage.files.disk import (
     copy_range,
     prefetch,
     read_at,
+    read_bytes,
     store_error,
     write_at,
 )
@@ -67,12 +69,17 @@ class Reuse:
     """The plan for filling one partial file from local data; `copy` executes it."""
 
     def __init__(
-        self, holdings: Holdings, partial: Partial, orphan: Path | None, siblings: Sequence[Partial] = ()
+        self,
+        holdings: Holdings,
+        partial: Partial,
+        orphan: Path | None,
+        siblings: Sequence[Partial] = (),
+        users_files: Iterable[str] = (),
     ) -> None:
         """Build the plan.
 
         `orphan` is an unindexed file at the replica's path. `siblings` are partial files of other versions;
-        they are closed when the copying ends.
+        they are closed when the copying ends. `users_files` may have the same content.
         """
         self._holdings = holdings
         self._partial = partial
@@ -83,12 +90,12 @@ class Reuse:
         self.runs: list[Run] = []
         self.planned = BitSet(partial.written.length)
         try:
-            self._plan(orphan, siblings)
+            self._plan(orphan, siblings, users_files)
         except BaseException:
             self.close()
             raise
 
-    def _plan(self, orphan: Path | None, siblings: Sequence[Partial]) -> None:
+    def _plan(self, orphan: Path | None, siblings: Sequence[Partial], users_files: Iterable[str]) -> None:
         partial = self._partial
         wanted = _missing(partial)
         missing = self._by_version(wanted) if wanted else []
@@ -97,6 +104,8 @@ class Reuse:
         if orphan is not None and missing:
             missing = self._by_orphan(missing, orphan)
         missing = self._by_claim(missing)
+        if missing and any(self._by_users_file(missing, path) for path in users_files):
+            missing = []
         if partial.is_update:
             self._prefetch(wanted)
         if missing and not partial.manifest.is_tiny:
@@ -186,6 +195,27 @@ class Reuse:
             self.orphan_inode = found.st_ino
         self._add(inside, handle)
         return [index for index in missing if ends[index] > found.st_size]
+
+    def _by_users_file(self, missing: list[int], path: str) -> bool:
+        """Plan all missing chunks from a user's file if it seems to be equal; return whether it does.
+
+        Every save of a model has the same size, so two chunks are compared too. They are not from the
+        beginning, because readers change a database's header.
+        """
+        partial, record = self._partial, self._partial.record
+        with suppress(OSError):
+            found = os.stat(path)  # noqa: PTH116
+            if not stat.S_ISREG(found.st_mode) or found.st_size != record.size:
+                return False
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+            self._opened.append(handle := Handle(fd))
+            for index in dict.fromkeys((missing[len(missing) // 2], missing[-1])):
+                chunk = read_bytes(fd, partial.length(index), index * record.chunk_size)
+                if hash_bytes(chunk) != partial.manifest.chunk_hash(index):
+                    return False
+            self._add(missing, handle)
+            return True
+        return False
 
     def _by_hash(self, missing: list[int]) -> None:
         manifest, root = self._partial.manifest, self._partial.record.root

@@ -5,6 +5,7 @@
 | is overwritten in place | with its version, or once that is no delta base any more |
 | is a new checkpoint in a subfolder on NFS, so we must close it | also when unread, if the source is intact |
 | is deleted, and our descriptor is its last copy | with its version |
+| is about to be displaced by a delivery | with its version |
 
 A copy is read in preference to its source, and takes over the version when that is gone. Making one may
 fail: slow receivers then get a later version instead.
@@ -18,11 +19,12 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.storage.files.disk import ChunkChanged, Signature, copy_range
+from ringgossip.storage.files.disk import ChunkChanged, Signature, copy_range, sync_folder
 from ringgossip.storage.files.folders import copy_folder, folder_signature, remove_all
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
@@ -72,6 +74,33 @@ class PrivateCopies:
         if self._space.allows_reserve(source.size) and self._make(record, source) is not None:
             with contextlib.suppress(ChunkChanged):  # The copy takes over.
                 self._holdings.damage.lose(source, f"{source.path} is gone")
+
+    def secure(self, record: Record) -> bool:
+        """Make a version independent of the user's file; return whether it now is, durably. Blocks.
+
+        The caller is about to replace that file, so the copy needs its room only for a moment.
+        """
+        holdings = self._holdings
+        with contextlib.suppress(OSError, StoreError):
+            place = holdings.table.version(record)
+            if place is not None and place.kind is PlaceKind.USER:
+                place = self._hand_over(record, place)
+            if place is not None and place.kind is not PlaceKind.USER:
+                with place.path.open("rb") as file:
+                    sync_file(file.fileno())
+                sync_folder(place.path.parent)
+                holdings.reader.verify(place)  # For a new copy, this also waits for its row.
+                return not (place.unsure or place.forgotten)
+        return False
+
+    def _hand_over(self, record: Record, source: Place) -> Place | None:
+        places = self._holdings.table.places(record.root)
+        has_copy = any(place.kind is PlaceKind.CLONE and not place.records for place in places)
+        # The delivery that follows needs as much room again.
+        if has_copy or (self._space.room() >= 2 * source.size and self._make(record, source)):
+            with contextlib.suppress(ChunkChanged):
+                self._holdings.damage.lose(source, f"{source.path} is being replaced")
+        return self._holdings.table.version(record)
 
     def unread(self) -> list[Place]:
         """Return the copies that have no reader, and whose source can serve the version. Blocks."""
