@@ -64,20 +64,24 @@ class Filter(NamedTuple):
     kind: str
     match: str = "*"
     conditions: Conditions = ()
+    exclude: tuple[str, ...] = ()
 
     def matches(self, kind: str, name: str, metadata: Mapping[str, object]) -> bool:
         """Return whether an artifact passes. A folder's name matches with or without its trailing `/`."""
-        return kind == self.kind and fits(name, self.match) and meets(name, metadata, dict(self.conditions))
+        is_named = kind == self.kind and fits(name, self.match) and not is_excluded(name, self.exclude)
+        return is_named and meets(name, metadata, dict(self.conditions))
 
     def as_dict(self) -> dict[str, Any]:
         """Return the filter as node.yaml writes it."""
         others = dict(self.conditions)
         found: dict[str, Any] = {"kind": self.kind} | ({} if self.match == "*" else {"match": self.match})
         found |= {key: others.pop(key) for key in ("board_type", "num_players") if key in others}
+        found |= {"exclude": list(self.exclude)} if self.exclude else {}
         return found | ({"metadata": others} if others else {})
 
     def __str__(self) -> str:
         name = "" if self.match == "*" else f" named {self.match}"
+        name += f" except {', '.join(self.exclude)}" if self.exclude else ""
         return (
             self.kind + name + (f" with {conditions_text(dict(self.conditions))}" if self.conditions else "")
         )
@@ -181,36 +185,59 @@ def _same(one: object, other: object) -> bool:
 # Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE}]` in JSON, which older releases keep and ignore. A
 # peer that does not see a filter does not count that node's copy, and chooses one more holder. So a filter
 # that is too long to advertise costs an extra copy, never a missing one.
+#
+# Its `exclude` is a second ability, `skip:[KIND,GLOB,{KEY:VALUE},[GLOB]]`. Releases before 0.10.0 read only
+# the first, and so still send the node its games at once.
 
 _PREFIX = "want:"
+_SKIP = "skip:"
 _MAX_WORD = 128  # the limit of every text in node metadata
 _MAX_BYTES = 400  # for all filters together: a third of the metadata's size limit
 
 
 def with_filters(abilities: frozenset[str], filters: Iterable[Filter]) -> frozenset[str]:
     """Return `abilities` with those of `filters` that fit, in place of any earlier ones."""
-    words, room = [word for word in abilities if not word.startswith(_PREFIX)], _MAX_BYTES
-    for each in filters:
-        word = _PREFIX + json.dumps([each.kind, each.match, dict(each.conditions)], separators=(",", ":"))
-        if len(word) <= min(_MAX_WORD, room) and word.isprintable():
-            words.append(word)
-            room -= len(word) + 2
-    return frozenset(words)
+    filters, ours = list(filters), set[str]()
+    for wanted in filters:
+        if wanted.exclude and wanted._replace(exclude=()) in filters:
+            continue
+        fields = [wanted.kind, wanted.match, dict(wanted.conditions)]
+        words = {
+            _word(_PREFIX, fields),
+            *([_word(_SKIP, [*fields, wanted.exclude])] if wanted.exclude else []),
+        }
+        are_valid = all(len(word) <= _MAX_WORD and word.isprintable() for word in words)
+        if are_valid and len("  ".join(ours | words)) <= _MAX_BYTES:
+            ours |= words
+    return frozenset(word for word in abilities if not word.startswith((_PREFIX, _SKIP))) | ours
+
+
+def _word(prefix: str, fields: list[Any]) -> str:
+    return prefix + json.dumps(fields, separators=(",", ":"))
 
 
 @lru_cache(maxsize=256)
 def filters_of(abilities: frozenset[str]) -> tuple[Filter, ...]:
     """Return the filters that a member advertises, ignoring those that we cannot read."""
-    found = []
-    for word in sorted(word for word in abilities if word.startswith(_PREFIX)):
-        try:
-            fields = json.loads(word.removeprefix(_PREFIX))
-        except ValueError:
-            continue
-        match fields:
-            case [str(kind), str(glob), dict(given)] if all(isinstance(v, Value) for v in given.values()):
-                found.append(Filter(kind, glob, tuple(sorted(given.items()))))
-    return tuple(found)
+    words = sorted(word for word in abilities if word.startswith((_PREFIX, _SKIP)))
+    found = list(filter(None, map(_read_word, words)))
+    narrowed = [wanted._replace(exclude=()) for wanted in found if wanted.exclude]
+    return tuple(wanted for wanted in found if wanted not in narrowed)
+
+
+def _read_word(word: str) -> Filter | None:
+    try:
+        fields = json.loads(word.partition(":")[2])
+    except ValueError:
+        return None
+    if isinstance(fields, list) and word.startswith(_PREFIX):
+        fields.append([])
+    match fields:
+        case [str(kind), str(glob), dict(given), list(exclude)]:
+            are_values = all(isinstance(value, Value) for value in given.values())
+            if are_values and all(isinstance(pattern, str) for pattern in exclude):
+                return Filter(kind, glob, tuple(sorted(given.items())), tuple(exclude))
+    return None
 
 
 class Exclusions:

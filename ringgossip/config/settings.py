@@ -292,6 +292,10 @@ class DeliverRule:
         """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""
         return kind == self.kind and fits(name, self.match) and not is_excluded(name, self.exclude)
 
+    def excludes(self, kind: str, name: str) -> bool:
+        """Return whether only `exclude` keeps this rule from applying to an artifact."""
+        return kind == self.kind and is_excluded(name, self.exclude) and fits(name, self.match)
+
     def may_match_inside(self, kind: str, name: str) -> bool:
         """Return whether this rule also applies to a folder of this name, if that has a matching file."""
         is_scored = kind == self.kind == "models" and may_fit_inside(name, self.match)

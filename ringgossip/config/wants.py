@@ -21,6 +21,9 @@ class FilterKeys:
     metadata: Mapping[str, Value] = key(
         METADATA, "further metadata that must be equal", default={}, hash=False
     )
+    exclude: tuple[str, ...] = key(
+        list_of(TEXT, split=False), "globs of names that this filter leaves out", default=(), since=(0, 10)
+    )
 
     def __post_init__(self) -> None:
         for name in ("board_type", "num_players"):
@@ -33,7 +36,7 @@ def _filters(value: Any, folder: Path) -> tuple[Filter, ...]:
     keys: FilterKeys = block(FilterKeys).read(value.as_dict() if isinstance(value, Filter) else value, folder)
     conditions = {"board_type": keys.board_type, "num_players": keys.num_players, **keys.metadata}
     given = sorted((name, value) for name, value in conditions.items() if value is not None)
-    return tuple(Filter(keys.kind, glob, tuple(given)) for glob in globs_of(keys.match))
+    return tuple(Filter(keys.kind, glob, tuple(given), keys.exclude) for glob in globs_of(keys.match))
 
 
 def _entry(value: Any, folder: Path) -> tuple[str | Filter, ...]:

@@ -13,7 +13,7 @@ from ringgossip.cli import start
 from ringgossip.cli.journal import Journal
 from ringgossip.cli.peer_options import folder_flags
 from ringgossip.config import PeerConfig, load_config
-from ringgossip.config.hosts_file.folders import suggest_deliver, suggest_share
+from ringgossip.config.hosts_file.folders import suggest_deliver, suggest_share, suggest_want
 from ringgossip.config.hosts_file.rules import ClusterRules, HostRules
 from ringgossip.identity.certificate import read_rights
 from ringgossip.identity.tokens import make_token, read_token, token_text
@@ -114,6 +114,8 @@ class ImportedMachine(Machine):
     def entries(self) -> dict:
         host = HostRules(name=self.name, role=self.settings["role"], path="work")
         suggested = {"share": suggest_share(host), "deliver": suggest_deliver(ClusterRules(file=""), host)}
+        if "deliver" not in self.settings and (want := suggest_want(ClusterRules(file=""), host)):
+            suggested["want"] = want
         return {key: self.settings.get(key, entries) for key, entries in suggested.items()}
 
     def import_again(self) -> None:

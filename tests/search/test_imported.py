@@ -1,5 +1,6 @@
 """Hosts with the entries of `config import --folders` find each game once. Real peers, in virtual time."""
 
+import os
 import shutil
 from collections import Counter
 from pathlib import Path
@@ -63,6 +64,50 @@ def test_second_import_doubles_no_game(version, tmp_path):
         assert count_games(b) == count_games(a) and not (b.games / COMMON).is_symlink()
 
     story(tmp_path)
+
+
+@pytest.mark.parametrize("grows", [False, True])
+@pytest.mark.parametrize("version", EARLIER)
+def test_second_import_keeps_a_merged_database_from_other_trainers_but_backs_it_up(version, grows, tmp_path):
+    trainer, path = TRAINER | EARLIER[version] | {"copies": 1}, "games/canonical_x.db"
+
+    @on(a=PLAYER | {"copies": 1}, b=trainer, c=trainer, d=trainer)
+    async def story(start, a, b, c, d):
+        add_games(a.games / path, "played")
+        add_games(b.games / path, "played", "old")
+        await trio.sleep(15)
+        assert count_games(c) == Counter(played=2, old=1)
+        for machine in d, b, c:
+            await machine.stop(cleanly=True)
+            machine.import_again()
+            if grows and machine is b:
+                add_games(b.games / path, "merged later")
+            await start(machine)
+            await trio.sleep(30)
+        await trio.sleep(60)
+        for machine in c, d:
+            assert count_games(machine) == Counter(["played"])
+            assert not list(machine.games.glob("games/synced/b/**/*.db"))
+            assert len(await machine.peer.wait_for_all("games", timeout=5)) == 1
+        assert sum((machine.data / "replicas/games/b" / path).exists() for machine in (a, c, d)) == 1
+
+    story(tmp_path)
+
+
+@on(a=TRAINER, b=TRAINER, c=TRAINER, p=PLAYER)
+async def test_hosts_that_start_together_publish_each_old_file_once(start, a, b, c, p):
+    hosts = a, b, c, p
+    for host in hosts:
+        await host.stop()
+        shutil.rmtree(host.data)
+    for job in range(20):
+        owners = hosts if job < 10 else hosts[:-1]
+        for host in owners:
+            os.utime(add_games(host.games / f"selfplay/{job}/g.jsonl", str(job)), (1e9, 1e9))
+    for host in hosts:
+        await start(host)
+    await trio.sleep(60)
+    assert Counter(name.partition("/")[0] for name in listed(c)) == {"p": 10, "a": 10}
 
 
 @on(a=PLAYER, b=TRAINER, c=TRAINER)

@@ -10,7 +10,7 @@ from typing import Any
 
 from ringgossip.config.checks import did_you_mean
 from ringgossip.config.hosts_file.bucket import bucket_notices, bucket_settings
-from ringgossip.config.hosts_file.folders import DEFAULT_PATH, suggest_deliver, suggest_share
+from ringgossip.config.hosts_file.folders import DEFAULT_PATH, suggest_deliver, suggest_share, suggest_want
 from ringgossip.config.hosts_file.rules import ClusterRules, HostRules, Notice, Setting
 from ringgossip.config.settings import Bandwidth, peer_limit
 from ringgossip.errors import ConfigError
@@ -27,7 +27,7 @@ class NodeRules:
     file: str
     settings: tuple[Setting, ...]
     notices: tuple[Notice, ...]
-    suggestions: tuple[Setting, ...]  # `share` and `deliver`, which apply only if the user asks for them
+    suggestions: tuple[Setting, ...]  # `share`, `deliver` and `want`, which apply only on request
     bucket: tuple[Setting, ...] = ()  # printed, but not applied to a peer that runs from the hosts file
 
 
@@ -46,7 +46,11 @@ def rules_for(rules: ClusterRules, node: str) -> NodeRules:
 def _suggestions(rules: ClusterRules, host: HostRules) -> tuple[Setting, ...]:
     line = rules.lines.get(f"hosts.{host.name}.ringrift_path")
     why = "from ringrift_path" if line else f"the host has no ringrift_path: {DEFAULT_PATH} is assumed"
-    found = {"share": suggest_share(host), "deliver": suggest_deliver(rules, host)}
+    found = {
+        "share": suggest_share(host),
+        "deliver": suggest_deliver(rules, host),
+        "want": suggest_want(rules, host),
+    }
     return tuple(Setting(key, entries, line, why) for key, entries in found.items() if entries)
 
 

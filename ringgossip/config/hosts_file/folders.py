@@ -1,4 +1,4 @@
-"""Suggest `share:` and `deliver:` for one host, from where the sync daemon's programs read and write.
+"""Suggest `share:`, `deliver:` and `want:` for one host, from where its programs read and write.
 
 These are never applied to a peer that runs from the hosts file: they publish and replace the user's files,
 which the user has to ask for.
@@ -18,6 +18,9 @@ _COPIED_GAMES: Final = ["/fetched", "/pulled", "/cluster_sync", "/daemon_sync", 
 _DAMAGED: Final = ["quarantine", "corrupted"]  # Their checks make these beside any database.
 _RATINGS: Final = ["unified_elo.db", "elo_*.db"]
 _CANDIDATES: Final = "candidate_*.pth"
+# Each trainer merges the games that it has into these. They need copies, but would give other trainers every
+# game again. A player may record into a file of the same name, so only a trainer's get a prefix.
+_MERGED: Final = "canonical_*.db"
 
 NOT_SHARED: Final = (
     "not shared: the Elo database (data/unified_elo.db), because every host writes to its own; keep its sync",
@@ -43,16 +46,28 @@ def _folders(host: HostRules) -> dict[str, str]:
     }
 
 
-def _top_of(selfplay: str) -> tuple[str, str, list[str]]:
-    """Return folder, `match` and `exclude` for the databases that are directly in data/selfplay.
+def _top_of(folder: str, match: str) -> tuple[str, str, list[str]]:
+    """Return folder, `match` and `exclude` that give the databases directly in a folder its name as a prefix.
 
-    Both this folder and data/games have a canonical_hex8_2p.db. Shared from the parent folder, this one gets
-    the name selfplay/canonical_hex8_2p.db. Scans follow no symlink to a folder, so that is resolved here.
+    Both data/selfplay and data/games have a canonical_hex8_2p.db. Shared from the parent folder, the first is
+    named selfplay/canonical_hex8_2p.db. Scans follow no symlink to a folder, so that is resolved here.
     """
-    if posixpath.islink(here := posixpath.expanduser(selfplay)):
-        selfplay = posixpath.realpath(here)
-    parent, name = posixpath.split(selfplay)
-    return parent, f"{escape(name)}/*.db", ["*_synced.db", f"/{escape(name)}/*/*", f"/[!{name[:1]}]*"]
+    if posixpath.islink(here := posixpath.expanduser(folder)):
+        folder = posixpath.realpath(here)
+    parent, name = posixpath.split(folder)
+    return parent, f"{escape(name)}/{match}", ["*_synced.db", f"/{escape(name)}/*/*", f"/[!{name[:1]}]*"]
+
+
+def _merged_entry(host: HostRules) -> tuple[str, str, list[str]] | None:
+    """Return `_top_of` for a trainer's merged databases, unless played games have that prefix."""
+    entry = _top_of(_folders(host)["games"], _MERGED)
+    return entry if host.role == "training" and entry[1] != f"selfplay/{_MERGED}" else None
+
+
+def _merged_names(rules: ClusterRules, host: HostRules) -> list[str]:
+    """Return the `exclude` for the merged databases of all trainers, also of those that are added later."""
+    entries = filter(None, map(_merged_entry, (host, *rules.hosts.values())))
+    return sorted({f"/games/{_MERGED}", *(f"/{match}" for _, match, _ in entries)})
 
 
 def suggest_share(host: HostRules) -> Entries:
@@ -61,11 +76,17 @@ def suggest_share(host: HostRules) -> Entries:
         return []
     folders, data = _folders(host), f"{_base(host)}/data"
     left_out = [*_COPIES, *_DAMAGED]
+    merged = _merged_entry(host)
     games = [
-        (folders["games"], "*.db", [*left_out, *_COPIED_GAMES, *_RATINGS]),
+        (
+            folders["games"],
+            "*.db",
+            [*left_out, *_COPIED_GAMES, *_RATINGS, *([f"/{_MERGED}"] if merged else [])],
+        ),
         (f"{data}/selfplay", "*/*.db", left_out),
         (f"{data}/selfplay", "*.jsonl", [*left_out, "/cluster_jsonl"]),
-        _top_of(f"{data}/selfplay"),
+        _top_of(f"{data}/selfplay", "*.db"),
+        *filter(None, [merged]),
     ]
     entries: Entries = [
         {"kind": "games", "folder": folder, "match": match, "dedupe": True, "exclude": exclude}
@@ -94,7 +115,13 @@ def suggest_deliver(rules: ClusterRules, host: HostRules) -> Entries:
     # `replace`, because the copies that rsync left there would hold back every new version of their names.
     selfplay = f"{_base(host)}/data/selfplay"
     entries: Entries = [
-        {"kind": "games", "folder": f"{folders['games']}/synced", "match": "*.db", "dedupe": True},
+        {
+            "kind": "games",
+            "folder": f"{folders['games']}/synced",
+            "match": "*.db",
+            "exclude": _merged_names(rules, host),
+            "dedupe": True,
+        },
         # `once`, because each host runs the clean-up, and may do so before the author.
         {"kind": "models", "folder": folders["models"], "match": _CANDIDATES, "once": True, "dedupe": True},
         {"kind": "models", "folder": folders["models"], "match": "*.pth", "dedupe": True},
@@ -112,3 +139,11 @@ def suggest_deliver(rules: ClusterRules, host: HostRules) -> Entries:
         },
     ]
     return [entry | {"replace": True} for entry in entries if entry["kind"] in kinds]
+
+
+def suggest_want(rules: ClusterRules, host: HostRules) -> list[str | dict[str, Any]]:
+    """Return a trainer's `want:`: the kinds of its role, without the other trainers' merged databases."""
+    if host.role != "training" or all(rule["kind"] != "games" for rule in suggest_deliver(rules, host)):
+        return []
+    others = [kind for kind in KINDS if kind != "games" and host.role in KINDS[kind].wanted_by]
+    return [*others, {"kind": "games", "exclude": _merged_names(rules, host)}]

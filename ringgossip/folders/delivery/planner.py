@@ -28,6 +28,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heappop, heappush
 from itertools import islice
+from posixpath import basename
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
@@ -130,6 +131,8 @@ class Planner:
         # The old slots of renamed files, until the new name is delivered. The key is the file's root or, for
         # a file that may have grown since, its author: see `_follow_rename`.
         self._old_names: dict[str, dict[Slot, None]] = {}
+        # The games for which `is_excluded` holds, by their keys without subfolders: see `_follow_rename`.
+        self._excluded: dict[ArtifactKey, ArtifactKey] = {}
         # Slot with several authors -> (its rivals, the latest fetchable version), as of its last check.
         self._contested: dict[Slot, tuple[list[Record], Record | None]] = {}
         self._living: dict[str, bool] = {}  # whether each of those authors was alive at the last check
@@ -141,6 +144,11 @@ class Planner:
         by_name = (rule for rule in self.rules if rule.matches(name.kind, name.name))
         by_content = (rule for rule in self.rules if self._scored.matches(rule, name))
         return next(by_name, None) or next(by_content, None)
+
+    def is_excluded(self, key: ArtifactKey) -> bool:
+        """Return whether a rule here has a name in its `exclude`, and no folder of this peer gets it."""
+        is_named = any(rule.excludes(key.kind, key.name) for rule in self.rules)
+        return is_named and not any(planner.rule_for(key) for planner in self._all())
 
     def needs_listing(self, record: Record) -> bool:
         """Return whether a folder like `best-0.9/` must be downloaded to see if a rule matches its files."""
@@ -258,6 +266,10 @@ class Planner:
             heappush(self._newest_first, (-record.life.saved_at, slot))
         if slot is not None:
             return
+        if KINDS[key.kind].has_games and self.is_excluded(key):
+            self._excluded[key._replace(name=basename(key.name))] = key
+            for old in self._old_names.pop(key.origin, ()):
+                self.mark(old)
         for rule in self.rules:
             if rule.may_match_inside(key.kind, key.name):
                 self._saves.schedule_dependants(Slot.of(key, rule.by_node))
@@ -529,6 +541,10 @@ class Planner:
         # has another root. Its author has verified that the new name has all games of the old one.
         has_games = KINDS[slot.kind].has_games
         if has_games and any(self._may_continue(entry, other) for other in list(self.entries.values())):
+            return Otherwise.REMOVE
+        # A trainer's `canonical.db` has become `games/canonical.db`, which this folder will never get.
+        moved = self._excluded.get(entry.key._replace(name=basename(entry.key.name)))
+        if moved is not None and self.is_excluded(moved) and self.query.is_current_name(moved):
             return Otherwise.REMOVE
         self._old_names.setdefault(entry.key.origin if has_games else root, {})[slot] = None
         return Otherwise.RENAMED

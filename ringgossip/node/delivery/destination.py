@@ -352,12 +352,13 @@ class Destination:
                 await trio.lowlevel.checkpoint()
 
     def _is_misplaced(self, path: str, entry: Entry) -> bool:
-        """Return whether `by_node` has changed, or a rule with `dedupe` now has this link elsewhere."""
+        """Return whether `by_node` has changed, or this link is now excluded, or elsewhere with `dedupe`."""
         if (slot := self.planner.slot_of(entry.key)) is not None:
             return slot.path != path
         rules = (other.planner.rule_for(entry.key) for other in self._all())
-        has_moved = entry.is_link and any(rule is not None and rule.dedupes_games for rule in rules)
-        return has_moved and not self._has_writer(entry)
+        has_moved = any(rule is not None and rule.dedupes_games for rule in rules)
+        is_unwanted = has_moved or self.planner.is_excluded(entry.key)
+        return entry.is_link and is_unwanted and not self._has_writer(entry)
 
     def _is_small(self, path: str) -> bool:
         entry = self.planner.entries.get(path)

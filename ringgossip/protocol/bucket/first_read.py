@@ -12,7 +12,6 @@ from typing import Final
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
-from ringgossip.filters import Filter
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.jobs import Describe, Failed, Job, ListNames, Names
 from ringgossip.protocol.core import NEVER, BucketProgressed, Out
@@ -84,7 +83,7 @@ class FirstRead:
 
     def _matches(self, kind: str, subject: str) -> bool:
         filters = self._rules.settings.want_filters
-        return any(Filter(wanted.kind, wanted.match).matches(kind, subject, {}) for wanted in filters)
+        return any(wanted._replace(conditions=()).matches(kind, subject, {}) for wanted in filters)
 
     def has_read_selected(self) -> bool:
         """Return whether all names that match a pattern have been read."""

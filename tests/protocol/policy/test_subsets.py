@@ -116,6 +116,21 @@ def test_advertised_filters_are_bounded_and_unreadable_ones_are_ignored() -> Non
     assert filters_of(frozenset(broken)) == ()
 
 
+def test_exclude_is_advertised_beside_the_word_that_earlier_releases_read() -> None:
+    plain = Filter("games", "*.db")
+    narrow = plain._replace(exclude=("/merged/*",))
+    words = with_filters(frozenset(), [narrow])
+    assert words > with_filters(frozenset(), [plain]) and filters_of(words) == (narrow,)
+    assert filters_of(with_filters(words, [narrow, plain])) == (plain,)
+    assert not with_filters(words, [plain._replace(exclude=("x" * 200,))])
+    assert filters_of(frozenset({'skip:["games","*",{},[1]]', 'skip:["games","*",{}]'})) == ()
+
+
+def test_excluded_name_gets_only_its_backup_copies() -> None:
+    world = world_of(*(wanting(f"n{n}", {"kind": "games", "exclude": ["merged*"]}) for n in range(4)))
+    assert [len(publish(world, name)) for name in ("played.db", "merged.db")] == [3, 1]
+
+
 def test_sync_filters_by_any_metadata_and_fails_if_nothing_matches() -> None:
     world = world_of(*quiet(2))
     publish(world, "canonical_go19_2p.db", run="a")
