@@ -63,8 +63,8 @@ def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> 
         synced = trainer / "data/games/synced"
         with closing(sqlite3.connect(f"file:{synced}/gpu-1/selfplay.db?mode=ro", uri=True)) as database:
             assert database.execute("SELECT count(*) FROM games").fetchone() == (20,)
-        until((trainer / "data/selfplay/games.jsonl").exists)
-        assert (trainer / "data/selfplay/games.jsonl").read_text() == '{"winner": 1}\n'
+        until((lines := trainer / "data/selfplay/cluster_jsonl/gpu-1/games.jsonl").exists)
+        assert lines.read_text() == '{"winner": 1}\n'
         assert sorted(path.name for path in (synced / "gpu-1").iterdir()) == ["selfplay.db"]
 
         def delivered() -> dict[str, bytes]:

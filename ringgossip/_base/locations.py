@@ -121,7 +121,7 @@ def start_command(data: Path | str) -> str:
     If an enabled service runs that peer, return the command that starts the service.
     """
 
-    if _has_service(data):
+    if os.path.realpath(data) in service_folders():
         return "sudo systemctl start ringgossip"
     if words := last_command(data):
         return quoted(*words)
@@ -131,12 +131,12 @@ def start_command(data: Path | str) -> str:
     return f"ringgossip {quoted(verb)} --data {quoted(data)} ..."
 
 
-def _has_service(data: Path | str) -> bool:
-    """Return whether the unit of `export systemd` is enabled, and names this data folder."""
+def service_folders() -> list[str]:
+    """Return the folders that the enabled unit of `export systemd` names, among them its data folder."""
     import shlex
 
     try:
         paths = _ENABLED_UNIT.read_text().partition("\nRequiresMountsFor=")[2].partition("\n")[0]
-        return os.path.realpath(data) in shlex.split(paths.replace("%%", "%"))
+        return shlex.split(paths.replace("%%", "%"))
     except (OSError, ValueError):
-        return False
+        return []

@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from ringgossip._base.locations import used_data
+from ringgossip._base.locations import service_folders, used_data
 from ringgossip._base.paths import exists
 from ringgossip.config.model import Key, keys_of
 from ringgossip.config.proxy import is_socks
@@ -100,7 +100,7 @@ def program_data() -> Path | None:
     """Like `local_data`, for `connect()`. A program's working folder may have a node.yaml of its own."""
     default = used_data()
     if default is None or _path_in("RINGGOSSIP_CONFIG") or _path_in("RINGGOSSIP_DATA"):
-        return local_data()
+        return local_data() or standalone_data()
     try:
         found = local_data()
     except UsageError:
@@ -108,6 +108,18 @@ def program_data() -> Path | None:
     if found is None or found == default or os.path.exists(found / "index.db"):  # noqa: PTH110
         return found
     return default if _has_foreign_keys(Path("node.yaml")) else found
+
+
+def standalone_data() -> Path | None:
+    """Return the data folder of a peer that has run from ~/node.yaml, or else as the exported service.
+
+    This is the last place to look for a program that runs in a folder of its own, without our variables.
+    """
+    in_home = None
+    with suppress(UsageError, OSError, RuntimeError):  # That file may be missing, or another program's.
+        in_home = configured_data(Path.home() / "node.yaml")
+    folders = filter(None, [in_home, *map(Path, service_folders())])
+    return next((data for data in folders if os.path.exists(data / "index.db")), None)  # noqa: PTH110
 
 
 def _has_foreign_keys(path: Path) -> bool:

@@ -7,10 +7,21 @@
 
 Works with asyncio and trio. The local peer is the one running on the data folder in RINGGOSSIP_DATA. If none
 is running, one is started for this program, configured by the file in RINGGOSSIP_CONFIG, a node.yaml in the
-working directory, the `RINGGOSSIP_<KEY>` variables, or the token in RINGGOSSIP_JOIN.
+working directory, the `RINGGOSSIP_<KEY>` variables, or the token in RINGGOSSIP_JOIN. Without any of those, it
+is the one on the default data folder, that of ~/node.yaml, or that of the exported service.
 """
 
 from ringgossip.content.kinds.games import check_sqlite_integrity, is_database_safe_to_sync, verify_game_count
+from ringgossip.facade.coordinator import (
+    ClusterSyncStats,
+    SyncCategory,
+    SyncCoordinator,
+    SyncStats,
+    full_cluster_sync,
+    sync_games,
+    sync_models,
+    sync_training_data,
+)
 from ringgossip.facade.daemon import (
     AutoSyncConfig,
     AutoSyncDaemon,
@@ -39,19 +50,24 @@ from ringgossip.facade.syncing import (
 __all__ = [
     "AutoSyncConfig",
     "AutoSyncDaemon",
+    "ClusterSyncStats",
     "DaemonStatus",
     "DataType",
     "HealthCheckResult",
     "Subscription",
     "SyncBackend",
+    "SyncCategory",
+    "SyncCoordinator",
     "SyncFacade",
     "SyncRequest",
     "SyncResponse",
     "SyncRouter",
     "SyncScheduler",
+    "SyncStats",
     "SyncStrategy",
     "SyncTarget",
     "check_sqlite_integrity",
+    "full_cluster_sync",
     "get_auto_sync_daemon",
     "get_sync_facade",
     "get_sync_router",
@@ -61,5 +77,8 @@ __all__ = [
     "should_sync_to_node",
     "subscribe",
     "sync",
+    "sync_games",
+    "sync_models",
+    "sync_training_data",
     "verify_game_count",
 ]

@@ -15,7 +15,7 @@ from ringgossip.api.client import Client
 from ringgossip.api.connection import SILENCE
 from ringgossip.api.verbs import VERBS
 from ringgossip.config import load_config
-from ringgossip.config.environment import token_in_environment
+from ringgossip.config.environment import standalone_data, token_in_environment
 from ringgossip.embedded.launching import guess_data
 from ringgossip.embedded.loops import converse, in_thread
 from ringgossip.embedded.peer import BackgroundPeer
@@ -50,7 +50,7 @@ class LocalPeer:
     def running(self) -> Client | None:
         """Return a client if the peer is running, else None. Never starts one, or waits for one to start."""
         path = self._configuration()
-        if not (data := self._data or (path and guess_data(path))):
+        if not (data := self._known_data() or (path and guess_data(path))):
             return None
         if self._observer is None or self._observer.data != Path(data).absolute():
             self._observer = Client(data)
@@ -79,15 +79,26 @@ class LocalPeer:
         with await in_thread(connect) as client:
             return await converse(client, call, SILENCE)
 
+    def _known_data(self) -> str | os.PathLike[str] | None:
+        """Return the data folder, unless a configuration is going to name it."""
+        if self._data is None and not self._can_start():
+            self._data = standalone_data()
+        return self._data
+
+    def _can_start(self) -> bool:
+        return self._configuration() is not None or _configured_by_environment()
+
     def _found(self) -> Any:
-        if self._data is None:
+        if self._known_data() is None:
             return None
         try:
             return ringgossip.connect(self._data)
-        except PeerGone:
-            if self._configuration() is None and not _configured_by_environment():
+        except PeerGone as error:
+            if self._can_start():
+                return None
+            if self._given:
                 raise
-            return None
+            raise PeerGone(f"{error}; to use another peer, set RINGGOSSIP_DATA to its data folder") from None
 
     def _configuration(self) -> Path | None:
         if self._config is not None:
@@ -97,7 +108,7 @@ class LocalPeer:
 
     def _run(self) -> Any:
         path = self._configuration()
-        if path is None and not _configured_by_environment():
+        if not self._can_start():
             raise UsageError(
                 "no peer is configured: set RINGGOSSIP_DATA to the data folder of a running one, "
                 "or RINGGOSSIP_CONFIG to the configuration of one to run here, or RINGGOSSIP_JOIN to a token"

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from ringgossip._base.compat import StrEnum
 from ringgossip.embedded.loops import in_thread
 from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.facade.signals import Signals, usual_router
 from ringgossip.facade.syncing import SyncFacade
 from ringgossip.kinds import normalise_kind
 from ringgossip.results import Member
@@ -35,6 +36,7 @@ class SyncRouter:
     def __init__(self, facade: SyncFacade | None = None) -> None:
         self._facade = facade
         self._training: set[str] = set()
+        self._signals = Signals(self._peer)
 
     def _peer(self) -> Any:
         return (self._facade or SyncFacade.get_instance())._local.get()
@@ -89,6 +91,14 @@ class SyncRouter:
             with contextlib.suppress(OperationFailed):  # The node may not run a peer yet.
                 peer.notify("TRAINING_STARTED" if node in active else "TRAINING_COMPLETED", node_id=node)
         self._training = active
+
+    def wire_to_event_router(self, router: Any = None) -> None:
+        """Pass the events that `notify` takes from a program's bus to the peer. A second call does nothing.
+
+        `router` needs `subscribe(event_type, callback)`; the default is that of the older daemon's programs.
+        For the other direction, see `SyncFacade.subscribe`.
+        """
+        self._signals.listen_to(usual_router() if router is None else router)
 
     def get_pending_syncs(self) -> list[str]:
         """Return the artifacts being downloaded, and the first of those that wait. Starts no peer."""

@@ -5,9 +5,11 @@ import threading
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import Any
 from weakref import WeakSet
 
+from ringgossip._base.log import log
 from ringgossip.errors import RinggossipError
 from ringgossip.facade.local_peer import LocalPeer
 from ringgossip.facade.shapes import DaemonStatus, HealthCheckResult, SyncBackend, SyncRequest, SyncResponse
@@ -15,6 +17,14 @@ from ringgossip.facade.subscription import Callback, Subscription
 
 _MB = 1e6  # In the older daemon's API, "mbps" means megabytes per second.
 _TRAINING_KINDS = ("games", "npz")  # what its programs mean by the data type "training"
+
+
+@cache  # once in a process
+def _warn_of_games_everywhere() -> None:
+    log.warning(
+        "a sync of games without targets puts all of them on every node, also on the players. "
+        "Trainers get new games anyway: delete that call, or name its targets"
+    )
 
 
 class SyncFacade:
@@ -82,6 +92,8 @@ class SyncFacade:
         """
         if not isinstance(data_type, str):
             return await self.sync(**(vars(data_type) if isinstance(data_type, SyncRequest) else data_type))
+        if targets is None and data_type in ("games", "game", "training", "all"):
+            _warn_of_games_everywhere()
         return await self._sync(
             "sync",
             data_type,
