@@ -41,7 +41,7 @@ FLOORS = (
     ("client", "service"),
     ("embedded",),
     ("facade", "torch"),
-    ("cli",),
+    ("cli", "examples"),
     ("__main__",),
 )
 FLOOR_OF = {room: height for height, rooms in enumerate(FLOORS) for room in rooms}
@@ -158,7 +158,7 @@ def style_violations(module: Module) -> list[str]:
     found = []
     if not (ast.get_docstring(module.tree) or "").strip():
         found.append(f"{module.name}: has no docstring: say what it does and why")
-    if module.room != "cli" and module.name != "ringgossip.bucket.restore":  # a stand-alone script
+    if module.room not in ("cli", "examples") and module.name != "ringgossip.bucket.restore":  # a script
         found += [
             f"{module.name}:{node.lineno}: prints; only cli speaks to the terminal"
             for node in ast.walk(module.tree)

@@ -49,8 +49,8 @@ def collected_ids(trainer: Node) -> set[str]:
 
 
 def printed(program: str, node: Node, folder: Path, *arguments: str) -> list[str]:
-    """Run a program of the manual beside `node`, and return its lines."""
-    command = [sys.executable, "-c", program, *arguments]
+    """Run an example beside `node`, and return its lines."""
+    command = [sys.executable, "-m", f"ringgossip.examples.{program}", *arguments]
     environment = os.environ | {"RINGGOSSIP_DATA": str(node.data)}
     return subprocess.check_output(command, cwd=folder, env=environment, text=True).splitlines()
 
@@ -124,10 +124,8 @@ def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_pa
         trainer.client.publish("games", str(since["path"]))
 
     # The manual's example reads each game exactly once.
-    *_, recipe, window, _ = blocks("databases.md", "python")
-
     def exported() -> list[str]:
-        return printed(recipe, trainer, tmp_path)
+        return printed("new_games", trainer, tmp_path)
 
     assert exported() == ["g0 6 new", "g1 6 new", "g2 6 new"]
     assert exported() == []
@@ -137,12 +135,12 @@ def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_pa
     assert exported() == ["g3 6 new"]
 
     # Its other example reads the newest N games, or all if there are fewer. The oldest arrived last.
-    assert printed(window, trainer, tmp_path, "2", "2") == ["g2 g1"] * 2
-    assert printed(window, trainer, tmp_path, "9", "1") == ["g2 g1 g0 g3"]
+    assert printed("window", trainer, tmp_path, "2", "2") == ["g2 g1"] * 2
+    assert printed("window", trainer, tmp_path, "9", "1") == ["g2 g1 g0 g3"]
 
 
 def test_the_manual_rates_models_from_the_matches_of_two_workers(cluster: Cluster, tmp_path: Path) -> None:
-    settings, program = blocks("databases.md", "yaml")[-1], blocks("databases.md", "python")[-1]
+    settings = blocks("databases.md", "yaml")[-1]
     rater = cluster.node("rater", **yaml.safe_load(settings)).start()
     # Both workers use the id 1, and one also plays on another board.
     rows = {
@@ -157,7 +155,7 @@ def test_the_manual_rates_models_from_the_matches_of_two_workers(cluster: Cluste
         cluster.node(name).start().client.publish("games", str(path), name="elo.db")
     until(lambda: rater.client.collected(table="matches", by=["hex8"]).games == 2, "both matches")
     assert (rater.data / "collected/matches_hex8.db").is_file()
-    assert printed(program, rater, tmp_path) == ["a 1516", "b 1484", "c 1516", "d 1484"]
+    assert printed("elo", rater, tmp_path) == ["a 1516", "b 1484", "c 1516", "d 1484"]
     assert rater.client.health_check().status == "healthy"
 
 

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import re
-import runpy
 import sqlite3
 import subprocess
 import sys
@@ -15,10 +14,11 @@ from cluster import Cluster
 from manual import TEXTS
 from waiting import until
 
+from ringgossip.examples import tictactoe
+
 PAGE = TEXTS["recipes.md"].split("## Run a self-play loop")[1]
-PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+\.py).*?)```", PAGE, re.DOTALL)}
 RULES = dict(re.findall(r"<!-- file: (\S+)\.yaml -->\n```yaml\n(.*?)```", PAGE, re.DOTALL))
-STARTED = {"gpu-1": "play.py", "gpu-2": "play.py", "trainer": "train.py"}
+STARTED = {"gpu-1": "play", "gpu-2": "play", "trainer": "train"}
 
 
 def has_games_of_a_trained_model(path: Path) -> bool:
@@ -31,17 +31,16 @@ def has_games_of_a_trained_model(path: Path) -> bool:
 def test_promoted_model_reaches_the_players_and_their_games_reach_the_trainer(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    assert len(PROGRAMS) == 4 and not any("ringgossip" in text.lower() for text in PROGRAMS.values())
     homes = {name: tmp_path / f"{name}-loop" for name in RULES}
     for name, home in homes.items():
         for folder in ("games", "models", "candidates"):
             (home / folder).mkdir(parents=True)
-        for file, text in PROGRAMS.items():
-            (home / file).write_text(text)
         rules = RULES[name].replace("folder: .", f"folder: {home}").replace("[python3", f"[{sys.executable}")
         cluster.node(name, want=None, **yaml.safe_load(rules)).start(wait=False)
         # Without site-packages, the program could not import ringgossip.
-        cluster.others.append(subprocess.Popen([sys.executable, "-S", "-E", STARTED[name]], cwd=home))
+        cluster.others.append(
+            subprocess.Popen([sys.executable, "-S", "-I", tictactoe.__file__, STARTED[name]], cwd=home)
+        )
 
     for player in ("gpu-1", "gpu-2"):
         synced = homes["trainer"] / "synced" / player / "games.db"
@@ -55,8 +54,8 @@ def test_promoted_model_reaches_the_players_and_their_games_reach_the_trainer(
             return None
         return data if hashlib.sha256(data).hexdigest() == digest else None
 
-    model, game = json.loads(until(verified_model)), runpy.run_path(str(homes["gpu-1"] / "game.py"))
-    play, untrained = game["play"], game["UNTRAINED"]
+    model = json.loads(until(verified_model))
+    play, untrained = tictactoe.play_game, tictactoe.UNTRAINED
     assert sum(play(model, untrained)[1] - play(untrained, model)[1] for _ in range(500)) > 100
     assert [process.poll() for process in cluster.others] == [None] * 3
     for node in cluster.nodes.values():

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from importlib.resources import files
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,8 +22,10 @@ from tests.layouts.replay import Folder
 
 torch = pytest.importorskip("torch")
 
-PAGES = TEXTS["recipes.md"].split("## Run a self-play loop")[0] + TEXTS["renting.md"]
-PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", PAGES, re.DOTALL)}
+EXAMPLES = files("ringgossip.examples")
+PROGRAMS = {
+    name: text for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", TEXTS["recipes.md"], re.DOTALL)
+}
 
 
 class Programs:
@@ -36,11 +39,10 @@ class Programs:
         """Start the program `name`, connected to `node`."""
         folder = self._folder / f"{node.name}-{name}-{len(self._running)}"
         folder.mkdir()
-        (folder / f"{name}.py").write_text(PROGRAMS[name])
         environment = {"RINGGOSSIP_DATA": str(node.data), "HF_HUB_OFFLINE": "1"}
         with (folder / "out").open("wb") as out:
             process = subprocess.Popen(
-                [sys.executable, f"{name}.py", *map(str, arguments)],
+                [sys.executable, "-m", f"ringgossip.examples.{name}", *map(str, arguments)],
                 cwd=folder, stdout=out, stderr=out, env=_environment() | environment,
             )  # fmt: skip
         self._running.append(process)
@@ -63,14 +65,6 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
     running = Programs(folder)
     yield running
     running.close()
-
-
-def test_the_page_has_all_programs() -> None:
-    assert set(PROGRAMS) == {
-        *("train", "selfplay", "spot", "learn", "actor", "learner"),
-        *("lightning_train", "huggingface_train", "huggingface_load", "ray_callback"),
-        *("committing", "commit_loop", "commit_huggingface", "commit_lightning"),
-    }
 
 
 def test_workers_play_with_each_checkpoint_of_a_trainer(cluster: Cluster, programs: Programs) -> None:
@@ -178,11 +172,13 @@ COMMITTING = {
     "torch": "import torch, commit_loop; net = torch.nn.Linear(2, 2)\n"
     "commit_loop.save(net, torch.optim.Adam(net.parameters()), 'checkpoints')",
     "transformers": "from commit_huggingface import Commit\n"
-    + PROGRAMS["huggingface_train"]
+    + (EXAMPLES / "huggingface_train.py")
+    .read_text()
     .replace("[Publish()]", "[Commit()]")
     .replace('"run"', '"checkpoints", save_total_limit=1'),
     "lightning": "from commit_lightning import Committed\n"
-    + PROGRAMS["lightning_train"]
+    + (EXAMPLES / "lightning_train.py")
+    .read_text()
     .replace("[Published()]", "[]")
     .replace("[ModelCheckpoint(", "[Committed(save_last=True, "),
 }

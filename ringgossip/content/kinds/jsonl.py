@@ -26,6 +26,8 @@ from ringgossip.errors import ArtifactRefused, OperationFailed
 
 SKIPPED_BYTES: Final = "skipped_bytes"  # the metadata key for what precedes the first game
 _COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"BZh": "bzip2", b"\xfd7zXZ": "xz"}
+_PARQUET: Final = b"PAR1"
+_AS_FILES: Final = "share it as the kind `files` (`ringgossip help recipes`)"
 # A first line that only opens a value, or that breaks off before an indented one.
 _SPREAD: Final = re.compile(rb"[\[{ ]+\r?\n|[^\n]*[\[{,] *\r?\n[ \t]")
 _START_BYTES: Final = 4096
@@ -45,7 +47,11 @@ def why_not_lines(start: bytes) -> str | None:
     """Return why a source that begins with these bytes cannot be published as JSON Lines, and the remedy."""
     for magic, program in _COMPRESSED.items():
         if start.startswith(magic):
-            return f"is compressed with {program}, so it is not JSON Lines or SQLite: unpack it"
+            return (
+                f"is compressed with {program}, so it is not JSON Lines or SQLite: unpack it, or {_AS_FILES}"
+            )
+    if start.startswith(_PARQUET):
+        return f"is Parquet, not JSON Lines or SQLite: {_AS_FILES}"
     if problem := check_start(start):
         return f"{problem}, so it is not JSON Lines: remove what precedes the first game"
     if _SPREAD.match(start[:_START_BYTES].removeprefix(codecs.BOM_UTF8).lstrip()):
@@ -63,7 +69,7 @@ def first_game(text: bytes) -> int | None:
 
 def why_not_database(start: bytes) -> str:
     """Return why a file is refused that has neither SQLite's header nor a game in a line."""
-    is_explained = check_start(start) is None or start.startswith(tuple(_COMPRESSED))
+    is_explained = check_start(start) is None or start.startswith((*_COMPRESSED, _PARQUET))
     return (is_explained and why_not_lines(start)) or "is not an SQLite database, or is encrypted"
 
 
