@@ -155,6 +155,8 @@ class Bodies:
             return []
         if begun is not None:
             pull.took(now - begun)
+        if source is not None and pull.base is not None and whole == pull.record.chunk_size:
+            source.shrank(pull.base.root, length / whole)
         twice = late or pull.asked.get(index, 0) > 1
         stored = pull.stored(index, whole, now)
         if pull.stripes is not None:

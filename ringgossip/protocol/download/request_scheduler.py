@@ -4,6 +4,7 @@ Each source has a request window of what its link delivers in a quarter of a sec
 sources share one budget of bytes in flight and one token bucket.
 
 - **Source selection**: a slow or misbehaving source gets requests only for chunks that no better source has.
+- **Deltas first**: so does a source that sends whole chunks, while another one sends deltas and keeps up.
 - **Small before bulk**: only requests of the same or a better rank count against a download's window, so a
   new game is requested at once. Within a rank the oldest download goes first. Bulk always keeps one request
   beside the small downloads that overtake it.
@@ -48,6 +49,9 @@ _FEW_SOURCES = 8  # With fewer active partial holders, hedge even if it is not c
 _MAX_DUPLICATES = 0.1  # Above this fraction of duplicates, the hedge delay is no longer capped.
 # A scheduling round visits every download. With more than 64, run at most one round per 20 ms.
 _MANY, _GATHER = 64, 0.02
+# A source that sends over half of each chunk yields to one that needs a quarter of its bytes, unless that
+# takes eight times as long.
+_WHOLE_SHARE, _DELTA_GAIN, _MAX_SLOWDOWN = 0.5, 4, 8
 _STARVED_RANK = -1  # the rank of a starved download; precedes every other
 _MAX_STRIKE_ENTRIES = 4096  # disconnected peers whose wrong chunks are remembered
 _outstanding, _rank = attrgetter("outstanding"), attrgetter("rank")
@@ -368,6 +372,7 @@ class RequestScheduler:
     ) -> list[int]:
         """Return the chunks to request from this source: unrequested ones, or else overdue ones."""
         usable = holding if pull.stripes is None else holding & self.zones.allowed(pull, source.peer, now)
+        usable = self._without_deltas(usable, source, pull, now)
         candidates = pull.needed if usable == ALL else pull.needed & usable
         may_hedge = not source.outstanding and pull.asked and usable
         if not candidates and not may_hedge:
@@ -399,6 +404,27 @@ class RequestScheduler:
         if not indices and not source.outstanding and (at_work < _FEW_SOURCES or _is_cheap(pull)):
             indices = self._hedge(source, pull, usable, limit, now)
         return indices
+
+    def _without_deltas(self, usable: int, source: ChunkSource, pull: Pull, now: float) -> int:
+        """Remove the chunks that another source sends in far fewer bytes, while that makes progress.
+
+        A player has missed a step. The trainer no longer has the player's version, and sends whole chunks.
+        Another player has it in its history, and sends deltas. No node announces its history, so we go by
+        what each has sent so far.
+        """
+        if pull.base is None or (own_share := source.wire_shares.get(pull.base.root, 0.0)) <= _WHOLE_SHARE:
+            return usable
+        for peer, holding in pull.holders.items():
+            other = self.sources[peer]
+            if other.wire_shares.get(pull.base.root, 1.0) * _DELTA_GAIN > own_share:
+                continue
+            idle_at = other.last_progress + _HANGS
+            keeps_up = not other.meter.rate or other.meter.rate * _MAX_SLOWDOWN >= source.meter.rate
+            if now < idle_at and keeps_up and other.may_be_asked(now) and other.rank(now) <= source.rank(now):
+                self.ask_at = min(self.ask_at, idle_at)
+                allowed = ALL if pull.stripes is None else self.zones.allowed(pull, peer, now)
+                usable &= ~(holding & allowed)
+        return usable
 
     def _window(self, source: ChunkSource, chunk_size: int, is_partial: bool, now: float) -> int:
         """Return the bytes that may be outstanding at a source."""

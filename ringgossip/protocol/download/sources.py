@@ -35,6 +35,7 @@ _REFERRED_BLINDLY = 1.0  # replaces `_REFERRED` if we have no link to any peer t
 # A redirect is too slow if the remaining chunks would take more than this many `_REFERRED` periods.
 _REFERRED_ROUNDS = 7
 _MAX_CANCELLED = 64  # cancelled chunks remembered per source; more than are ever in flight on one link
+_MAX_BASES = 32  # more than are downloaded at once
 FORGIVEN_AFTER = 256  # good chunks that cancel one strike, since a disk can fail just once
 
 
@@ -86,6 +87,8 @@ class ChunkSource:
     cancelled: dict[tuple[int, int], bytes] = field(default_factory=dict)
     scanned_at: dict[bytes, float] = field(default_factory=dict)  # root -> time of its last hedging scan
     taken: float = 0.0  # virtual time for fair queueing: bytes requested, divided by weight
+    # By the root of our delta base: its chunks' length on the wire / their length, smoothed.
+    wire_shares: dict[bytes, float] = field(default_factory=dict)
     _good: int = 0
     _busy_from: float = -NEVER  # when it last went from idle to having requests
 
@@ -133,6 +136,11 @@ class ChunkSource:
             if self._good >= FORGIVEN_AFTER:
                 self._good, self.strikes = 0, self.strikes - 1
         self.meter.add(amount, now)
+
+    def shrank(self, base: bytes, share: float) -> None:
+        """Add a sample of how much of a chunk's length it had to send, when we offered this delta base."""
+        smoothed = 0.75 * self.wire_shares.pop(base, share) + 0.25 * share
+        put_newest(self.wire_shares, base, smoothed, _MAX_BASES)
 
     def lied(self, root: bytes, now: float) -> None:
         """Record wrong data. The distrust expires with exponential backoff, as its disk may be repaired."""

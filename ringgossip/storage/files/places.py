@@ -250,6 +250,9 @@ class OpenFiles:
         paths = {folder.absolute(), Path(os.path.realpath(folder))}
         with self._lock:
             self._shared |= paths
+            cached = list(self._handles)
+        for place in filter(self._blocks_removal, cached):  # It was opened at the start.
+            self.reopen(place)
 
     def _blocks_removal(self, place: Place) -> bool:
         """Return whether an open descriptor would make the user's `rmtree` fail, as on NFS. Blocks."""

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -145,7 +145,22 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
     holdings.copies.forget_rows(
         row.record for row in lost if row.record not in (holdings.damage.damaged(row.record.key) or ())
     )
-    return _drop_superseded(holdings, rows)
+    history = _drop_superseded(holdings, rows)
+    _open_delta_bases(holdings, by_path.values())
+    return history
+
+
+def _open_delta_bases(holdings: Holdings, places: Iterable[Place]) -> None:
+    """Open the user's latest large files, as their publication did.
+
+    A trainer renames its next save over `model.safetensors`. Only a descriptor that was open by then still
+    reads the old bytes, against which the save is sent as a delta.
+    """
+    large = (place for place in places if place.kind is PlaceKind.USER and place.size >= SMALL_BYTES)
+    # The cache closes first what was opened first.
+    for place in sorted(large, key=lambda place: place.signature.mtime)[-_MAX_DELTA_BASES:]:
+        with contextlib.suppress(OSError, StoreError):  # The first read reports it.
+            holdings.files.get(place)
 
 
 def _find_copies(
@@ -379,6 +394,7 @@ class Scrubbed:
 
 
 _SMALL_PER_SWEEP = 32
+_MAX_DELTA_BASES = 128  # half of the cache of descriptors
 _FILES_PER_SCRUB = 32  # Opening a small file costs more than hashing it.
 
 

@@ -1,0 +1,49 @@
+"""A download prefers the source that sends deltas, while that makes progress."""
+
+from collections import Counter
+from math import inf
+
+import pytest
+from artifacts import Origin, manifest_of, peer
+from puller import Puller
+
+from ringgossip.protocol.core import AcceptBody
+
+TRAINER, PLAYER = peer(1), peer(2)
+CHUNKS, TICK = 600, 0.01
+OLD, NEW = manifest_of(CHUNKS), manifest_of(CHUNKS, "new")
+
+
+def share_of_trainer(*, ratio: float = 0.02, ticks_per_delta: int = 2, silent_from: float = inf) -> float:
+    """The trainer sends a whole chunk at each tick. The player's chunks shrink to `ratio`."""
+    puller, sent = Puller(), Counter()
+    puller.rules.compresses = lambda _: True
+    puller.bases[NEW.root], puller.manifests[NEW.root] = OLD, NEW
+    puller.link(TRAINER, PLAYER)
+    puller.want(Origin().record(NEW), TRAINER, PLAYER)
+
+    def answer(source, length: int) -> None:
+        bodies, asks = puller.transfer.bodies, puller.transfer.scheduler.sources[source].asks.values()
+        if ask := next((ask for ask in asks if ask.waiting), None):
+            index = next(iter(ask.waiting))
+            verdict, *_ = puller.see(bodies.body_arrives(source, ask.request, index, length, puller.now))
+            assert isinstance(verdict, AcceptBody)
+            puller.see(bodies.chunk_stored(source, ask.request, NEW.root, index, length, puller.now))
+            sent[source] += 1
+
+    for tick in range(3 * CHUNKS):
+        puller.wake(tick * TICK)
+        answer(TRAINER, NEW.chunk_size)
+        if tick % ticks_per_delta == 0 and puller.now < silent_from:
+            answer(PLAYER, int(NEW.chunk_size * ratio))
+    assert puller.finished
+    return sent[TRAINER] / CHUNKS
+
+
+def test_source_without_the_base_gets_only_its_first_requests() -> None:
+    assert share_of_trainer() < 0.1
+
+
+@pytest.mark.parametrize("player", [{"ratio": 0.8}, {"ticks_per_delta": 30}, {"silent_from": 1.0}], ids=str)
+def test_source_of_large_slow_or_no_more_deltas_holds_nothing_up(player: dict) -> None:
+    assert share_of_trainer(**player) > 0.6

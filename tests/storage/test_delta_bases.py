@@ -1,0 +1,40 @@
+"""An author's published file serves as a delta base, also after a restart."""
+
+from pathlib import Path
+
+import pytest
+from stores import MIB, content, publish
+
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.storage.files import places
+from ringgossip.storage.published import files
+from ringgossip.storage.store import Store
+
+OLD = content(2 * MIB)
+
+
+@pytest.fixture
+def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A file that the store has published before its restart."""
+    monkeypatch.setattr(files, "clone", lambda *_: False)
+    (path := tmp_path / "run/step/net.bin").parent.mkdir(parents=True)
+    path.write_bytes(OLD)
+    with Store.open(tmp_path / "data") as store:
+        publish(store, path)
+    return path
+
+
+def test_file_that_is_replaced_after_a_restart_is_still_a_base(model: Path, tmp_path: Path) -> None:
+    with Store.open(tmp_path / "data") as store:
+        (tmp_path / "next").write_bytes(OLD[::-1])
+        (tmp_path / "next").replace(model)
+        root = publish(store, model, sequence=2).root
+        assert store.find_chunk(hash_bytes(OLD[MIB:]), root, 1, related_only=True) == OLD[MIB:]
+
+
+@pytest.mark.parametrize(("is_nfs", "open_files"), [(False, 1), (True, 0)])
+def test_base_is_closed_where_it_would_block_a_rotation(model, tmp_path, monkeypatch, is_nfs, open_files):
+    monkeypatch.setattr(places, "hides_open_files", lambda _: is_nfs)
+    with Store.open(tmp_path / "data") as store:
+        store._holdings.files.note_shared(tmp_path / "run")
+        assert len(store._holdings.files) == open_files
