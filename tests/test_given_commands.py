@@ -3,9 +3,11 @@
 import ast
 import re
 import shlex
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,10 +15,12 @@ import click
 import pytest
 from manual import REPOSITORY, TEXTS
 
+from ringgossip._base.text import command_for, quoted
 from ringgossip.cli.app import COMMANDS, app
 from ringgossip.errors import UsageError
 
-_COMPUTED = "COMPUTED"  # stands for each `{...}` of an f-string
+_COMPUTED = """COMPUTED it's "a" $name"""  # stands for each `{...}` of an f-string
+_UNQUOTED = "UNQUOTED"  # marks one that has not passed through `quoted`
 _PLACEHOLDER = re.compile(r"^[A-Z_.]+$|COMPUTED|\$|\.\.\.|%s|\{")
 _SHELL_OPERATOR = re.compile(r"[()<>|&;]+")
 # These check combinations of flags in their body, and do nothing else before they connect to the peer.
@@ -50,9 +54,33 @@ def commands_of_manual() -> Iterator[tuple[str, str]]:
             yield page, line
 
 
+def is_call_of(node: ast.AST, function: str) -> bool:
+    return isinstance(node, ast.Call) and ast.unparse(node.func) == function
+
+
+def sample_arguments(call: ast.Call) -> list[object]:
+    """Return a call's constants, and an awkward name for each other argument, except an optional tail."""
+    given = call.args[:-1] if len(call.args) > 1 and isinstance(call.args[-1], ast.Starred) else call.args
+    return [word.value if isinstance(word, ast.Constant) else _COMPUTED for word in given]
+
+
+def sample_text(part: ast.Constant | ast.FormattedValue) -> str:
+    """Return what a part of an f-string may come to."""
+    if isinstance(part, ast.Constant):
+        return part.value
+    if is_call_of(part.value, "quoted"):
+        return quoted(*sample_arguments(part.value))
+    if is_call_of(part.value, "command_for"):
+        return command_for(*sample_arguments(part.value))
+    is_number_or_constant = part.format_spec is not None or ast.unparse(part.value).isupper()
+    return "COMPUTED" if is_number_or_constant else _UNQUOTED
+
+
 def strings_in(node: ast.AST) -> Iterator[str]:
     if isinstance(node, ast.JoinedStr):
-        yield "".join(part.value if isinstance(part, ast.Constant) else _COMPUTED for part in node.values)
+        yield "".join(map(sample_text, node.values))
+    elif is_call_of(node, "quoted") or is_call_of(node, "command_for"):
+        yield sample_text(ast.FormattedValue(node))
     elif isinstance(node, ast.Constant) and isinstance(node.value, str):
         yield node.value
     else:
@@ -60,14 +88,23 @@ def strings_in(node: ast.AST) -> Iterator[str]:
             yield from strings_in(child)
 
 
+@cache
+def messages() -> list[tuple[str, str]]:
+    return [
+        (path.name, text)
+        for path in (REPOSITORY / "ringgossip").rglob("*.py")
+        for text in strings_in(ast.parse(path.read_text(encoding="utf-8")))
+    ]
+
+
 def commands_of_messages() -> Iterator[tuple[str, str]]:
-    for path in (REPOSITORY / "ringgossip").rglob("*.py"):
-        source = path.read_text(encoding="utf-8")
-        for text in strings_in(ast.parse(source)) if re.search("ringgossip (?!import)", source) else ():
+    for place, text in messages():
+        if "ringgossip " in text or " --" in text:
             # Without backticks, a sentence may begin with our name too.
-            bare = (line for line in shell_commands(text) if line.partition(" ")[0] in COMMANDS)
+            lines = shell_commands(text.replace(": ringgossip ", "\nringgossip "))
+            bare = (line for line in lines if line.partition(" ")[0] in COMMANDS)
             for line in (*inline_commands(text), *bare):
-                yield path.name, line
+                yield place, line
 
 
 def words_of(line: str) -> list[str]:
@@ -118,6 +155,8 @@ def parse(words: list[str]) -> None:
 
 
 def mistake_in(line: str) -> str:
+    if _UNQUOTED in line:
+        return "a computed word must pass through `quoted`"
     try:
         parse(words_of(line))
     except (click.UsageError, UsageError, ValueError) as error:
@@ -147,3 +186,27 @@ def test_every_given_command_parses(source, tmp_path: Path, monkeypatch: pytest.
 )
 def test_wrong_command_is_found(line: str) -> None:
     assert mistake_in(line)
+
+
+@pytest.mark.slow
+def test_paths_are_quoted_in_advised_flags_and_other_programs() -> None:
+    advice = r"(--(data|config|may|reads|deliver) |\b(chmod|chown|rm|mv|scp) [^`,\n]*)"
+    assert not [(place, text) for place, text in messages() if re.search(advice + _UNQUOTED, text)]
+
+
+def test_one_helper_does_all_quoting() -> None:
+    sources = (REPOSITORY / "ringgossip").rglob("*.py")
+    quoting = [
+        path.name for path in sources if re.search(rb"shlex(\.| import )(quote|join)", path.read_bytes())
+    ]
+    assert quoting == ["text.py"]
+
+
+@pytest.mark.parametrize("name", [_COMPUTED, "$(echo x);*.db", "--all", "-x y"])
+def test_name_survives_the_shell_and_the_parser(name: str) -> None:
+    script = (
+        f"ringgossip() {{ printf '%s\\n' \"$@\"; }}; {command_for('rollback', 'models', name, '--to', 1)}"
+    )
+    words = subprocess.check_output(["sh", "-c", script], text=True).splitlines()
+    verb, command, arguments = app.resolve_command(click.Context(app), words)
+    assert command.make_context(verb, arguments).params["name"] == name

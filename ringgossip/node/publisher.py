@@ -4,7 +4,6 @@ Files can be published in a batch that shares one thread handoff, one transactio
 message, which are most of the cost for tiny files. One failing file does not fail the batch.
 """
 
-import shlex
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -17,7 +16,7 @@ import trio
 
 from ringgossip._base.frozen import frozen
 from ringgossip._base.paths import exists
-from ringgossip._base.text import names_text
+from ringgossip._base.text import names_text, quoted
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.order import mirror_series
@@ -534,10 +533,11 @@ class OwnNames:
         if rivals:
             # Sidecars are withdrawn with their subject.
             rivals = [other for other in rivals if not other.endswith(BUNDLE_SUFFIX)] or rivals
-            first = shlex.quote(ArtifactKey(kind, self._origin, rivals[0]).text)
+            first = ArtifactKey(kind, self._origin, rivals[0]).text
             raise PathTaken(
                 f"{kind} {name} conflicts with {names_text(rivals)}, because a file and a folder cannot "
-                f"share a name: run `ringgossip withdraw {first}`{' and so on' * (len(rivals) > 1)}, "
+                f"share a name: run `ringgossip withdraw {quoted(first)}`"
+                f"{' and so on' * (len(rivals) > 1)}, "
                 "or use another name"
             )
         groups = self._groups(kind, name)

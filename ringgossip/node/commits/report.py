@@ -12,11 +12,10 @@ Such a folder sends only the changes that the program commits. So it can differ 
 A *scope* is the subfolder that a commit covers, or the empty string for the whole folder.
 """
 
-import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from ringgossip._base.text import names_text
+from ringgossip._base.text import names_text, quoted
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import Record
@@ -43,9 +42,9 @@ class Report:
         self._query = engine.core.query
         self._commits = commits
         self._failures = failures
-        self._quoted = shlex.quote(str(share.folder.absolute()))
+        self._absolute = share.folder.absolute()
         self.expire_remedy = (
-            f"`ringgossip expire {self._quoted}` deletes the last copies of all that it lacks"
+            f"`ringgossip expire {quoted(self._absolute)}` deletes the last copies of all that it lacks"
         )
         # The uncommitted changes, without the files that were only appended to.
         self.changes = Commit(WHOLE_FOLDER, files={}, deleted=set())
@@ -134,7 +133,7 @@ class Report:
                 _names(names) | {"reason": self._failures.get(commit.scope, why)} if names else None
             )
         if names := [*sorted(self.changes.files), *sorted(self.changes.deleted)]:
-            found["uncommitted"] = _names(names) | {"command": f"ringgossip commit {self._quoted}"}
+            found["uncommitted"] = _names(names) | {"command": f"ringgossip commit {quoted(self._absolute)}"}
         return found
 
     def problems(self, now: float) -> Iterator[Problem]:

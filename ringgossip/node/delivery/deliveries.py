@@ -214,7 +214,7 @@ class Deliveries:
                 yield problem(
                     "deliver_not_permitted",
                     f"no {kind} of other nodes are delivered to {folder}: this node may not read them",
-                    rights_remedy(ours, f"--reads {rights_text((*(ours.reads or ()), kind))}"),
+                    rights_remedy(ours, "--reads", rights_text((*(ours.reads or ()), kind))),
                 )
 
     def problems(self) -> list[Problem]:

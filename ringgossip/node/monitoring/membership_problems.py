@@ -42,11 +42,13 @@ def token_ends(token: str, end: int, wall: float) -> Problem:
     return found._replace(severity=WARNING) if end - wall > TOKEN_WARNING else found
 
 
-def rights_remedy(ours: NodeCertificate, needed: str) -> str:
+def rights_remedy(ours: NodeCertificate, *needed: str) -> str:
     """Return how this node gets the rights in `needed`, such as `--may games,models`."""
     if ours.grant is None:
-        return f"enroll it again with {needed}"
-    return f"join with a new token, which `ringgossip token {needed}` makes on the authority's machine"
+        return f"enroll it again with {quoted(*needed)}"
+    return (
+        f"join with a new token, which `ringgossip token {quoted(*needed)}` makes on the authority's machine"
+    )
 
 
 def address_taken(address: Address, name: str) -> Problem:

@@ -9,7 +9,6 @@ candidates, which `same_games.py` compares once they are published. `old_names.p
 """
 
 import math
-import shlex
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,6 +21,7 @@ import trio
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.signature import Signature
+from ringgossip._base.text import quoted
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
@@ -99,7 +99,7 @@ class RenamedGames:
                     f"{before.key.text} appears to have been renamed to {new}, but that could not be "
                     "verified: its games may count twice",
                     f"if {new} has all the games that you need of that name, `ringgossip withdraw "
-                    f"{shlex.quote(before.key.text)}`, and delete its delivered files",
+                    f"{quoted(before.key.text)}`, and delete its delivered files",
                 )
 
     def current(self, name: str) -> Record | None:

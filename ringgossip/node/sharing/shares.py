@@ -144,8 +144,8 @@ class Shares:
         for share in self._engine.config.share:
             if allows(ours.may, share.kind, share.as_) if share.as_ else allows_kind(ours.may, share.kind):
                 continue
-            needed = f"--may {rights_text((*(ours.may or ()), share.kind))}"
-            remedy = rights_remedy(ours, needed)
+            needed = rights_text((*(ours.may or ()), share.kind))
+            remedy = rights_remedy(ours, "--may", needed)
             if all(rule.kind != share.kind for rule in self._engine.config.deliver):
                 remedy = f"to receive {share.kind} there, use --deliver instead; to publish them, {remedy}"
             yield problem(

@@ -26,7 +26,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from ringgossip._base.passes import Survey, rest_after
-from ringgossip._base.text import names_text
+from ringgossip._base.text import names_text, quoted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
     CopiesComplete,
@@ -361,7 +361,9 @@ class Repair:
             artifact = longest_alone.key.text
             what = f"{artifact} and {len(alone) - 1} more have" if alone[1:] else f"{artifact} has"
             text = f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one"
-            found.append(problem("no_other_copy", text, f"`ringgossip explain {artifact} NODE` says why"))
+            found.append(
+                problem("no_other_copy", text, f"`ringgossip explain {quoted(artifact)} NODE` says why")
+            )
         samples = {
             kind: next(reversed(group.values())).record
             for (kind, _), group in self._by_copies.items()

@@ -3,12 +3,12 @@
 These rules are for folders that another tool has filled before ringgossip came.
 """
 
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from ringgossip._base.clock import wall_time
+from ringgossip._base.text import quoted
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
@@ -36,7 +36,7 @@ def would_go_back(file: Path, record: Record) -> bool:
 
 def going_back_text(file: Path, record: Record) -> str:
     """Return the reason and both remedies for `would_go_back`."""
-    publish = shlex.join(["ringgossip", "publish", record.kind, str(file), "--name", record.name])
+    publish = quoted("ringgossip", "publish", record.kind, str(file), "--name", record.name)
     return (
         f"it is newer than the file that {record.origin} found at its start; "
         f"run `{publish}` to make yours count, or move it away to get that one"
