@@ -12,7 +12,7 @@ import socket
 import time
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -31,17 +31,19 @@ from ringgossip.net.bulk_connection import MAGIC, TOKEN_BYTES
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.inbox import Inbox
 from ringgossip.net.link import DialedRoute, Link
+from ringgossip.net.nearness import connect_within
 from ringgossip.net.outbox import ChunkReader, Outbox
 from ringgossip.net.path import BlackHoles, peer_host
 from ringgossip.net.ports import plain_address
 from ringgossip.net.routes import Ranking, Route, RouteDown
 from ringgossip.net.routes.direct import GREETING, DirectRoute, knock
 from ringgossip.net.routes.relay import LEG, Relays
-from ringgossip.net.sockets import Resolver, receive_exactly
+from ringgossip.net.sockets import Resolver, is_literal, receive_exactly
 from ringgossip.net.streams import StreamBudget
 from ringgossip.net.thread_pools import Workers
 from ringgossip.net.tls import HANDSHAKE_TIMEOUT, Handshaker, HttpsPort, Refused, TlsStream, Verified
 from ringgossip.protocol.core import Dial, Knock, LinkId, SendChunk, Tell
+from ringgossip.protocol.membership.node_metadata import NEAREST
 from ringgossip.wire.codec import encode, pack_frame
 from ringgossip.wire.messages import GetChunks, Interest, Message, merged
 
@@ -163,6 +165,8 @@ _WATCH_INTERVAL = 2.0
 _IDLE_FACTOR = 4  # multiplies the interval when idle; these wakeups dominate an idle peer's CPU use
 _OFFER_POLL = 0.02
 _SHORTEN_INTERVAL = 15.0
+# Seconds before each search for a nearer address. The first may come before the member's metadata.
+_NEARER_AFTER = (1.0, 4.0, 30.0, 300.0, 3600.0)
 # Out of descriptors: let some links end before the next is accepted.
 _NO_MORE_FILES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 _STARVED_LOG_INTERVAL = 30.0
@@ -526,12 +530,52 @@ class Links:
             opened.stream.send_close_notify()
             opened.stream.close()
 
+    async def _seek_nearer(self, link: Link, host: str, while_open: trio.CancelScope) -> None:
+        tried: set[Address] = set()
+        with while_open:
+            for seconds in _NEARER_AFTER:
+                await trio.sleep(seconds)
+                # The member may close the old link as soon as it has accepted the new one.
+                self._nursery.start_soon(self._contained, link.address, self._move_nearer, link, host, tried)
+
+    async def _move_nearer(self, link: Link, host: str, tried: set[Address]) -> None:
+        """Replace our link to `host` by one to a nearer address, if the member leaves us that choice.
+
+        Private addresses are not unique, so another machine may answer. `tried` spares it a second handshake.
+        """
+        core = self._host.core
+        member = core.query.member(link.peer)
+        if member is None or NEAREST not in member.facts.abilities or link.ended:
+            return
+        me = core.query.member(core.me)
+        tried.update(() if me is None else me.facts.addresses)
+        for address in member.facts.addresses:
+            if address in tried or address.host == host or not is_literal(address.host):
+                continue
+            dial, sock = Dial(address, link.peer), None
+            route = next(iter(self._ranking.order(dial, trio.current_time())), None)
+            seconds = connect_within(link.rtt.seconds, host=host, other=address.host)
+            if not seconds or not isinstance(route, DirectRoute):
+                continue
+            with suppress(OSError), trio.move_on_after(seconds):
+                sock = await route.open(dial)
+            if sock is None:
+                continue
+            tried.add(address)
+            opened = await self._handshaker.run_handshake(sock, address, server=False)
+            if isinstance(opened, Verified):
+                # The core closes the old link and moves its requests to the new one.
+                way = DialedRoute(route, dial, {})
+                self._nursery.start_soon(self._contained, address, self._run_link, opened, address, way)
+                return
+
     # --- links ----------------------------------------------------------------------------------------
 
     async def _run_link(
         self, opened: Verified, address: Address, way: DialedRoute | None = None, bridged: bool = False
     ) -> None:
-        self._linked(peer_host(opened.stream.socket), way is not None and way.dial.peer is None)
+        host = peer_host(opened.stream.socket)
+        self._linked(host, way is not None and way.dial.peer is None)
         self._last += 1
         number = LinkId(self._last)
         certificate = opened.certificate
@@ -552,9 +596,13 @@ class Links:
             )
         )
         self._host.core.link_measured(link.peer, link.rtt.seconds, trio.current_time())
+        while_open = trio.CancelScope()
+        if way is not None and not way.route.rests:  # `shorten` tries all addresses for the others.
+            self._nursery.start_soon(self._seek_nearer, link, host, while_open)
         try:
             reason = await link.run()
         finally:
+            while_open.cancel()
             was_open = self._links.pop(number, None) is not None
             self._uncurrent(link)
         if was_open:

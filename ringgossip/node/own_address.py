@@ -7,12 +7,13 @@ A peer that listens on all interfaces advertises these, and members try them in 
 2. The source address of its default route.
 3. The address by which it reaches any other member.
 
+Once linked, they move to the nearest that answers (`net/nearness.py`).
+
 The answer changes: at boot the peer may start before DHCP has finished, and a lease may be renewed with
 another address. So the peer checks again for as long as it runs.
 """
 
 import ipaddress
-import socket
 from collections.abc import Callable, Iterable
 from itertools import islice
 
@@ -20,10 +21,10 @@ import trio
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.identity import Address
+from ringgossip.net.nearness import OUTSIDE, source_towards
 from ringgossip.net.sockets import is_literal
 
 _INTERVAL = 10.0  # seconds between checks
-_OUTSIDE = ("192.0.2.1", "2001:db8::1")  # reserved for documentation, so the default routes apply
 _MAX_FURTHER = 2  # addresses beside those of the default routes; each wrong one delays a member's dial
 _MAX_TARGETS = 16  # of each sort, whose routes are looked up in one check
 
@@ -37,7 +38,7 @@ def routed_addresses(bound: Address) -> tuple[Address, ...]:
     """Return the addresses of a socket; for a wildcard, those of the default routes, if there are any."""
     if not _is_wildcard(bound):
         return (bound,)
-    return tuple(Address(host, bound.port) for host in _sources(bound, _OUTSIDE))
+    return tuple(Address(host, bound.port) for host in _sources(bound, OUTSIDE))
 
 
 class OwnAddresses:
@@ -90,7 +91,7 @@ class OwnAddresses:
             return (bound,)
         to_seeds = _sources(bound, (seed.host for seed in self._seeds()))
         to_seeds += _sources(bound, self._seed_hosts.values())
-        default = _sources(bound, _OUTSIDE)
+        default = _sources(bound, OUTSIDE)
         to_members = _sources(bound, self._member_hosts.values())
         hosts = dict.fromkeys((*self._at_proxy, *to_seeds, *default, *to_members))
         surplus = [host for host in hosts if host not in default][_MAX_FURTHER:]
@@ -100,7 +101,7 @@ class OwnAddresses:
 def _sources(bound: Address, targets: Iterable[str]) -> list[str]:
     """Return our addresses on the routes to these hosts, if another machine could dial `bound` there."""
     reachable = (host for host in targets if is_literal(host) and (":" in bound.host or ":" not in host))
-    found = dict.fromkeys(filter(None, map(_source_towards, islice(reachable, _MAX_TARGETS))))
+    found = dict.fromkeys(filter(None, map(source_towards, islice(reachable, _MAX_TARGETS))))
     # A token of a machine that started without a network has a loopback seed.
     return [host for host in found if not ipaddress.ip_address(host).is_loopback]
 
@@ -110,13 +111,3 @@ def _is_wildcard(bound: Address) -> bool:
         return ipaddress.ip_address(bound.host).is_unspecified
     except ValueError:  # a host name
         return False
-
-
-def _source_towards(target: str) -> str | None:
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in target else socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            # Connecting a UDP socket sends nothing; it only selects the source address.
-            sock.connect((target, 9))
-            return str(sock.getsockname()[0])
-    except OSError:
-        return None

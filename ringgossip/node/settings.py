@@ -7,7 +7,7 @@ import ringgossip
 from ringgossip.config import PeerConfig
 from ringgossip.config.model import keys_of
 from ringgossip.identity import Address
-from ringgossip.protocol.membership.node_metadata import LEAF, MemberFacts, our_abilities
+from ringgossip.protocol.membership.node_metadata import LEAF, NEAREST, MemberFacts, our_abilities
 
 _MAX_HOST_LENGTH = 64  # Linux's limit; node metadata has a size limit too
 
@@ -35,7 +35,8 @@ def facts_of(
         patience=config.patience if embedded else 0.0,
         software=f"ringgossip {ringgossip.__version__}",
         abilities=our_abilities(joined, https, config.streams.per_peer)
-        | (frozenset() if config.forward.enabled else {LEAF}),
+        | (frozenset() if config.forward.enabled else {LEAF})
+        | ({NEAREST} if len(own) > 1 and not config.advertise else frozenset()),
         host=_host_name() if joined else "",
     )
 

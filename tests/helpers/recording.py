@@ -70,6 +70,9 @@ class RecordingCore:
     def query(self) -> Any:
         return self
 
+    def member(self, peer: PeerId) -> Any:
+        return None
+
     def max_streams(self, peer: PeerId) -> int:
         return self.streams
 

@@ -1,5 +1,6 @@
 """A peer without `advertise:` follows its machine's routes, also if it starts before the network."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,10 @@ from ringgossip.identity.tokens import make_token
 from ringgossip.net.ports import Ports, open_ports
 from ringgossip.node import own_address
 from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.settings import facts_of
+from ringgossip.protocol.membership.node_metadata import NEAREST
 
-DEFAULT = own_address._OUTSIDE[0]
+DEFAULT = own_address.OUTSIDE[0]
 ANY = Address("0.0.0.0", 7946)
 
 
@@ -21,7 +24,7 @@ ANY = Address("0.0.0.0", 7946)
 def routes(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """The source address for each target that has a route."""
     table: dict[str, str] = {}
-    monkeypatch.setattr(own_address, "_source_towards", table.get)
+    monkeypatch.setattr(own_address, "source_towards", table.get)
     monkeypatch.setattr(own_address, "_INTERVAL", 0.01)
     return table
 
@@ -112,3 +115,12 @@ async def test_join_token_gets_no_loopback_seed_while_the_network_is_down(config
         config("alice", node="first", data=data, credentials=credentials), ports=ports
     ):
         assert Path(data, "join.token").read_text() == token
+
+
+@pytest.mark.parametrize(
+    ("found", "is_explicit", "is_free"), [(2, False, True), (2, True, False), (1, False, False)]
+)
+def test_members_may_choose_only_among_found_addresses(config, found, is_explicit, is_free) -> None:
+    own = (Address("10.8.0.2", 1), Address("192.168.1.2", 1))[:found]
+    settings = replace(config("alice"), advertise=own if is_explicit else ())
+    assert (NEAREST in facts_of(settings, own, embedded=False).abilities) is is_free

@@ -51,6 +51,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # formats          Tells JSON Lines from SQLite by a record's epoch, and not by its name.
 # awaits           Takes reports of absent holders (see `replicas/awaiting.py`).
 # history          Answers queries about its trash (see `replicas/recall.py`).
+# nearest          Has found several addresses by itself, so their order is no choice (`net/nearness.py`).
 # leaf             Uses relays, but does not act as one.
 # symlinks         Delivers an author's symlink to a folder as one (`content/named_paths.py`).
 # leaving          Has begun a drain, so no node may rely on its copies.
@@ -72,6 +73,7 @@ AWAITS = "awaits"
 HISTORY = "history"
 SYMLINKS = "symlinks"
 LEAF = "leaf"
+NEAREST = "nearest"
 LEAVING = "leaving"
 DRAINED = "drained"
 NEWCOMER = "newcomer"

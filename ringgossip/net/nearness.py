@@ -1,0 +1,42 @@
+"""Judge whether another address of a member is nearer than the one that its link uses.
+
+A peer advertises first the address by which it reaches its seeds, because all members can dial that one.
+Often it belongs to a VPN, and two machines on one LAN would send each checkpoint through their uplink.
+
+An address is nearer if it accepts a connection clearly sooner. When the times are alike, the default route
+wins, because a tunnel runs on top of it. A slower address never completes its connection, so the member does
+not see the attempt.
+"""
+
+import socket
+from typing import Final
+
+OUTSIDE: Final = ("192.0.2.1", "2001:db8::1")  # reserved for documentation, so the default routes apply
+_ALIKE: Final = 0.02  # seconds by which round trips may differ; it also covers a busy event loop
+
+
+def connect_within(rtt: float, *, host: str, other: str) -> float:
+    """Return how soon `other` must accept to replace a link to `host`; 0 if it cannot be nearer.
+
+    A link that has moved never meets the condition for moving back.
+    """
+    if _takes_default_route(other) and not _takes_default_route(host):
+        return rtt + _ALIKE
+    return max(0.0, (rtt - _ALIKE) / 2)
+
+
+def _takes_default_route(host: str) -> bool:
+    """Return whether packets to a host leave from the same address as those to the internet."""
+    source = source_towards(host)
+    return source is not None and source in map(source_towards, OUTSIDE)
+
+
+def source_towards(target: str) -> str | None:
+    """Return our address on the route to an IP address; None if there is no route."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in target else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            # Connecting a UDP socket sends nothing; it only selects the source address.
+            sock.connect((target, 9))
+            return str(sock.getsockname()[0])
+    except OSError:
+        return None
