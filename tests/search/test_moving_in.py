@@ -479,6 +479,31 @@ async def test_users_symlink_stays_while_it_leads_to_the_right_model(start, a, b
     assert ours.read_text() == "second"
 
 
+@on(a={"share": [MODELS | {"mirror": True}]}, b={"deliver": [MODELS | {"replace": True}]})
+async def test_target_of_a_kept_symlink_stays_until_the_symlink_is_replaced(start, a, b):
+    (link := b.work / "models/best.bin").symlink_to("v1.bin")
+    model(a, "first", name="v1.bin")
+    model(a, "first", name="best.bin")
+    await trio.sleep(40)
+    model(a, "second", name="v2.bin")
+    (a.work / "models/v1.bin").unlink()
+    for second in range(400):
+        assert link.exists()
+        if second == 300:
+            assert link.is_symlink() and problems(b) == {}
+            model(a, "second", name="best.bin")
+        await trio.sleep(1)
+    assert link.read_text() == "second" and not (b.work / "models/v1.bin").exists()
+
+
+@stale_trainer
+async def test_node_that_may_not_publish_is_only_advised_to_move_its_file(start, a, b):
+    b.peer._engine.core.query.may_publish = lambda *_: False
+    await move_over(start, a, b)
+    advice = problems(b)["not_delivered"]
+    assert "move it away" in advice and "ringgossip publish" not in advice
+
+
 @stale_trainer
 async def test_checksum_of_a_users_model_is_set_aside_with_it(start, a, b):
     ours, checksum = model(b, "old"), model(b, "of the old", name="model.bin.sha256")

@@ -558,6 +558,8 @@ class Destination:
             case Otherwise.REMOVE if self._has_writer(turn.before):
                 raise Unsettled  # The same; and in a shared folder, the link is about to become the user's.
             case Otherwise.REMOVE:
+                if slot.kind == "models" and await self._thread.call(partial(files.is_link_target, path)):
+                    raise Unsettled
                 if turn.before is not None and turn.before.prefixes:
                     self.planner.schedule(slot)  # One of those may take the path now.
                 if await self._thread.call(partial(files.remove, path)):

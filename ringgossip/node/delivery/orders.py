@@ -172,6 +172,7 @@ class Orders:
                 replace=rule.replace and not must_stay,
                 stays=_advice(rule, record) if must_stay and KINDS[record.kind].has_games else "",
                 lines=partial(self.chunks_of, record) if takes_old_copy else None,
+                may_publish=core.query.may_publish(record.kind, record.name),
                 equal_paths=equal_paths,
                 settle=_REPLACE_SECONDS if rule.replace else 0.0,
                 grace=max(settle, default=0.0),

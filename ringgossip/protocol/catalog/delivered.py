@@ -153,6 +153,10 @@ class Entries(dict[str, Entry]):
         """Return the pointers to any content of a name."""
         return list(filter(None, map(self.get, sorted(self._index.get(("target", f"{kind}/{name}"), ())))))
 
+    def users_models(self) -> list[str]:
+        """Return the paths at which a user's own file or symlink stands in for a model file."""
+        return sorted(self._index.get(("users", "models"), ()))
+
     def with_root(self, root: str) -> list[Entry]:
         """Return the entries of the versions with this content."""
         return list(filter(None, map(self.get, list(self._index.get(("root", root), ())))))
@@ -166,6 +170,12 @@ def _labels(entry: Entry | None) -> set[tuple[str, str]]:
     if entry is None or entry.is_away:
         return set()
     labels = {"subject": entry.subject, "target": entry.target.rpartition("@")[0], "root": entry.root}
+    if (
+        entry.key.kind == "models"
+        and entry.signature
+        and not (entry.contents or entry.key.name.endswith("/"))
+    ):
+        labels["users"] = "models"
     return {label for label in labels.items() if label[1]}
 
 

@@ -211,6 +211,8 @@ class Delivery:
         target = os.path.realpath(self._folder / self._path)
         if not Path(target).is_relative_to(os.path.realpath(self._folder)):
             return  # No delivery here can change it.
+        if self._before.signature == users and not Path(target).exists():
+            return  # We have kept it, and its target was a link to a replica that is gone.
         if self._order.replace and self._ownership.rest_seconds(self._path, users) < _LINK_SECONDS:
             raise Unsettled("it is a symlink, whose target may be about to change")
         if target in self._order.equal_paths:
@@ -228,15 +230,16 @@ class Delivery:
         file = self._folder / self._path
         if not would_go_back(file, self._record):
             return ""
+        why = going_back_text(file, self._record, may_publish=self._order.may_publish)
         # The time of a delivered copy says only when it was touched, modified or restored. But a user's
         # symlink to a delivery has to stay with that model.
         if self._is_link_to_model():
-            return going_back_text(file, self._record)
+            return why
         entry = self._ledger.entries.get(self._path)
         is_delivered = (
             entry and entry.contents and entry.signature and entry.signature.inode == file.stat().st_ino
         )
-        return "" if is_delivered or self._batch.labelled(self._path) else going_back_text(file, self._record)
+        return "" if is_delivered or self._batch.labelled(self._path) else why
 
     def _take_from_user(self, users: Signature) -> Found:
         """Raise `Blocked` unless the user's file may become a backup."""

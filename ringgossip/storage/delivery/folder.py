@@ -69,6 +69,7 @@ class DeliveryFolder:
         self.in_the_way = self._ownership.in_the_way
         self.sharing_journals = self._ownership.sharing_journals
         self.remove = self._remover.remove
+        self.is_link_target = self._remover.is_link_target
         self.ousted = self._remover.ousted
         self.note_taken = self._takings.note_taken
         self.note_deleted = self._takings.note_deleted

@@ -52,6 +52,7 @@ class Order:
     run: bool = False  # Set `run_due` in the entry if anything changes.
     replace: bool = False  # Rename a user's file to a backup, instead of raising `Blocked`.
     stays: str = ""  # Set if a user's file may be live and ours, so that `replace` cannot help: the advice.
+    may_publish: bool = True  # whether this node has the right to that name, for the advice
     lines: Callable[[], Chunks | None] | None = None  # Set if an old copy of these JSON Lines gives way.
     equal_paths: frozenset[str] = frozenset()  # of other names with this content; a symlink to one stays
     settle: float = 0.0  # Seconds for which a user's file must be unchanged before either of these.

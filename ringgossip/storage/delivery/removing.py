@@ -60,6 +60,19 @@ class Remover:
                 (self._folder / parent).rmdir()
         return removed
 
+    def is_link_target(self, path: str) -> bool:
+        """Return whether a delivery is needed by a user's symlink that we have kept in place of a model.
+
+        The trainer points `best.pth` at `v2.pth`, and deletes `v1.pth`. Here, the symlink is replaced
+        later, and a player must be able to open it meanwhile.
+        """
+        entries = self._ledger.entries
+        if path not in entries or not entries[path].contents:
+            return False
+        kept = (self._folder / other for other in entries.users_models())
+        links = (link for link in kept if link.is_symlink() and link.exists())
+        return any(link.resolve().is_relative_to((self._folder / path).resolve()) for link in links)
+
     def remove_one(self, path: str) -> bool:
         """Like `remove`, without its sidecars and its empty parents."""
         entry = self._ledger.entries.get(path)

@@ -34,10 +34,11 @@ def would_go_back(file: Path, record: Record) -> bool:
     return False
 
 
-def going_back_text(file: Path, record: Record) -> str:
-    """Return the reason and both remedies for `would_go_back`."""
-    publish = quoted("ringgossip", "publish", record.kind, str(file), "--name", record.name)
-    return (
-        f"it is newer than the file that {record.origin} found at its start; "
-        f"run `{publish}` to make yours count, or move it away to get that one"
-    )
+def going_back_text(file: Path, record: Record, *, may_publish: bool) -> str:
+    """Return the reason and the remedies for `would_go_back`.
+
+    Moving the file comes first: a model from `git clone` only looks newer, and should not spread.
+    """
+    text = f"it is newer than the file that {record.origin} found at its start; move it away to get that one"
+    publish = quoted("ringgossip", "publish", record.kind, file, "--name", record.name)
+    return f"{text}, or run `{publish}` if yours is the later model" if may_publish else text
