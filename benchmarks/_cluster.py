@@ -150,7 +150,7 @@ def cluster(
     - `prefix`: the start of the names. With another one, new nodes join the cluster of this folder.
     - `seed`: the port of a running peer to join, instead of the first of these.
     - `waits_for_members`: false if the cluster has other members, so that their number is unknown.
-    - `want`, `timeout`: the `want:` of each peer, and the seconds for their start.
+    - `want`, `timeout`: the `want:` of each peer, unless it is empty, and the seconds for their start.
     """
     command = [sys.executable, "-m", "ringgossip"]
     ca = folder / "authority"
@@ -170,7 +170,8 @@ def cluster(
             config.write_text(
                 f"cluster: bench\nnode: {name}\ndata: {folder / name}\ncredentials: {credentials}\n"
                 f"listen: 127.0.0.1:{port}\nseeds: ['127.0.0.1:{seed or ports[0]}']\n"
-                f"want: {want}\n{extra}"
+                + (f"want: {want}\n" if want else "")
+                + extra
                 + (only_first if number == 0 else "")
                 + (own[number] if own else "")
                 + (f"status: {statuses[number]}\n" if statuses else "")

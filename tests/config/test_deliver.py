@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from manual import TEXTS
 
-from ringgossip.config import PeerConfig, load_config
-from ringgossip.errors import ConfigError
+from ringgossip.config import PeerConfig, ShareFolder, load_config
+from ringgossip.errors import ConfigError, UsageError
 
 
 def load(tmp_path: Path, text: str) -> PeerConfig:
@@ -63,3 +63,11 @@ def test_manual_example_of_a_subset_is_valid(tmp_path: Path) -> None:
 def test_mistakes_are_refused(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         load(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    "keys", [{"mirror": True}, {"folders": True}, {"as_": "best"}, {"after": "*.pt"}, {"kind": "files"}]
+)
+def test_dedupe_is_refused_where_a_file_is_not_judged_on_its_own(keys: dict) -> None:
+    with pytest.raises(UsageError, match="dedupe"):
+        ShareFolder(**{"kind": "models", "folder": Path("/models"), "dedupe": True} | keys)

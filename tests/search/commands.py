@@ -108,6 +108,7 @@ class ImportedMachine(Machine):
         super().__init__(*arguments)
         self.games = self.work / "data"
         self.played: set[str] = set()  # the ids of the games in the files to which its programs have written
+        self.models: list[tuple[float, str]] = []  # what its programs have saved, and when
         for folder in "games", "selfplay", "training":
             (self.games / folder).mkdir(parents=True)
 

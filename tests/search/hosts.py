@@ -2,6 +2,9 @@
 
 Their oracle counts the id of each game in a trainer's folders. Each must be found once. Only the games of a
 file that rsync has copied may be found once for each copy to which a program has appended since.
+
+Trainers also merge games, which no other host may get, and take turns to save a model that all had before.
+Each host must end with the last save, and with a hidden backup of no published save.
 """
 
 import json
@@ -22,6 +25,8 @@ from tests.search.steps import Steps
 from tests.search.virtual_time import next_tick, touch
 
 COMMON = "selfplay/gumbel.jsonl"  # A program appends to this path on every host.
+MERGED = "games/canonical_x.db"
+MODEL = "models/best.pth"
 TRAINER, PLAYER = ({"command": "import", "role": role} for role in ("training", "selfplay"))
 
 
@@ -61,6 +66,18 @@ class HostSteps(Steps):
             machine.played.update(json.loads(line)["id"] for line in path.read_text().splitlines())
         add_games(path, game)
 
+    async def merge(self, machine: ImportedMachine, keys: Data) -> None:
+        add_games(machine.games / MERGED, f"merged by {machine.name}")
+
+    async def promote(self, machine: ImportedMachine, keys: Data) -> None:
+        """Save the model with this `label`."""
+        await next_tick()
+        (staged := machine.work / f"{MODEL}.tmp").parent.mkdir(exist_ok=True)
+        staged.write_text(keys["label"])
+        touch(staged)
+        staged.rename(machine.work / MODEL)
+        machine.models.append((keys["at"], keys["label"]))
+
     async def rsync(self, machine: ImportedMachine, keys: Data) -> None:
         """Copy a file of the host `origin` to the same path."""
         source, target = (host.games / keys["path"] for host in (self._machines[keys["origin"]], machine))
@@ -91,6 +108,20 @@ class HostOracle(Oracle):
             for game in sorted(played):
                 if not 1 <= found[game] <= allowed[game]:
                     yield Finding("found twice" if found[game] else "not delivered", trainer.name, game)
+            for game in found.keys() - {f"merged by {trainer.name}"}:
+                if game.startswith("merged"):
+                    yield Finding("merged database delivered", trainer.name, game)
+        yield from self._judge_models()
+
+    def _judge_models(self) -> Iterator[Finding]:
+        labels = [label for _, label in sorted(save for host in self._machines for save in host.models)]
+        for host in self.living if labels else ():
+            model = host.work / MODEL
+            if not model.exists() or model.read_text() != labels[-1]:
+                yield Finding("not delivered", host.name, labels[-1])
+            for backup in model.parent.glob(".ringgossip-backup*"):
+                if backup.read_text() != labels[0]:
+                    yield Finding("backup of a published save", host.name, backup.read_text())
 
 
 def draw_hosts(seed: int) -> Data:
@@ -121,5 +152,13 @@ def draw_hosts(seed: int) -> Data:
                 step(random.choice(("crash", "restart")), at + offset, host, seconds=8)
             step("move", at, host, path=run, to=(run := f"{run}{move}"), by_copying=by_copying)
             at += 25 if by_copying else random.choice((0.1, 15))
+    trainers = [host for host, role in roles.items() if role is TRAINER]
+    for host in roles:
+        step("promote", 0.1, host, label="old")
+    for host in trainers:
+        step("merge", random.uniform(0, 60), host)
+    last_step = max(keys["at"] for drawn in steps for keys in drawn.values())
+    for turn in range(1, random.choice((1, 3, 5))):
+        step("promote", last_step + 20 * turn, random.choice(trainers), label=f"save {turn}")
     steps.sort(key=lambda step: [keys["at"] for keys in step.values()])
     return {"peers": [{"name": name} | role for name, role in roles.items()], "workload": steps, "faults": []}

@@ -15,6 +15,7 @@ import yaml
 from waiting import until_async
 
 import ringgossip
+from ringgossip.events import AuthorChanged
 from ringgossip.identity.authority import retire
 from ringgossip.storage.published.private_copies import PrivateCopies
 from tests.search.scenarios import MODELS, on, problems
@@ -278,3 +279,14 @@ def test_two_exporters_cause_a_warning_only_without_dedupe(dedupe, tmp_path):
         assert has(p, content.getvalue(), "x.npz") and ("delivery_incomplete" in problems(p)) != dedupe
 
     story(tmp_path)
+
+
+@on(a=WRITER, b=WRITER, p=READER)
+async def test_only_other_content_is_reported_as_a_change_of_author(start, a, b, p):
+    events = []
+    p.peer._engine.events.subscribe(events.append)
+    await trio.sleep(5)
+    write(b, await promote(a, p))
+    await until_async(lambda: len(listed(p)) == 2)
+    await promote(a, p)
+    assert sum(isinstance(event, AuthorChanged) for event in events) == 1
