@@ -15,7 +15,8 @@ from ringgossip.protocol.core import SendChunk
 
 _MAX_BYTES = 16 * 2**20
 
-_Key = tuple[bytes, int, bytes, bool]  # root, index, hash of the delta base, whether it is byte planes
+# root, index, hash of the delta base, whether it is byte planes, whether it was made from verified bytes
+_Key = tuple[bytes, int, bytes, bool, bool]
 
 
 class OlderChunks(Protocol):
@@ -55,15 +56,15 @@ class CompressedChunks:
         self._used = False
         self._lock = Lock()
 
-    def get(self, chunk: SendChunk) -> bytes | None:
+    def get(self, chunk: SendChunk, *, is_verified: bool = True) -> bytes | None:
         """Return the cached compressed form of a chunk, unless the requester needs or may get another."""
-        found = self._find(chunk, as_planes=True) if chunk.accepts_planes else None
+        found = self._find(chunk, as_planes=True, is_verified=is_verified) if chunk.accepts_planes else None
         if found is not None or chunk.try_planes:
             return found
-        return self._find(chunk, as_planes=False)
+        return self._find(chunk, as_planes=False, is_verified=is_verified)
 
-    def _find(self, chunk: SendChunk, as_planes: bool) -> bytes | None:
-        key = (chunk.root, chunk.index, chunk.base, as_planes)
+    def _find(self, chunk: SendChunk, as_planes: bool, is_verified: bool = True) -> bytes | None:
+        key = (chunk.root, chunk.index, chunk.base, as_planes, is_verified)
         with self._lock:
             found = self._known.get(key)
             if found is not None:
@@ -90,9 +91,18 @@ class CompressedChunks:
             self.keep(chunk.root, chunk.index, chunk.base, made)
         return made
 
-    def keep(self, root: bytes, index: int, base: bytes, compressed: bytes) -> None:
-        """Cache a verified compressed chunk for other requesters with the same delta `base`."""
-        key = (root, index, base, planes.is_planes(compressed))
+    def make_unverified(self, chunk: SendChunk, content: memoryview, base: memoryview) -> bytes | None:
+        """Like `make`, from bytes that were not hashed. `get` returns the result only on request."""
+        made = _encode(chunk, content, base, self._find(chunk, as_planes=False, is_verified=False))
+        if made is not None:
+            self.keep(chunk.root, chunk.index, chunk.base, made, is_verified=False)
+        return made
+
+    def keep(
+        self, root: bytes, index: int, base: bytes, compressed: bytes, *, is_verified: bool = True
+    ) -> None:
+        """Cache a compressed chunk for other requesters with the same delta `base`."""
+        key = (root, index, base, planes.is_planes(compressed), is_verified)
         with self._lock:
             self._bytes += len(compressed) - len(self._known.pop(key, b""))
             self._known[key] = compressed

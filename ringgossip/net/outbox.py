@@ -33,6 +33,12 @@ class ChunkReader(OlderChunks, Protocol):
     def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
         """Fill `into` without hashing, for a peer; return False unless the file was just published."""
 
+    def is_fresh(self, root: bytes) -> bool:
+        """Return whether `read_fresh` is likely to succeed."""
+
+    def read_base(self, root: bytes, index: int, hash_: bytes) -> memoryview | None:
+        """Return the delta base of a fresh chunk without hashing; None if that is not safe."""
+
     def read_run(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with adjacent chunks; raises `StoreError`."""
 
@@ -127,13 +133,15 @@ class Outbox:
     def _load(self, body: Body, into: memoryview) -> memoryview:
         """Read a chunk, and compress it if that is wanted; in a thread."""
         chunk = body.chunk
-        # A compressed chunk is cached, so it must be verified.
         if not chunk.compress and self._reader.read_fresh(chunk.root, chunk.index, into):
             return into
         if chunk.count > 1:
             self._reader.read_run(chunk.root, chunk.index, into)
             return into
         compressed = self._compressed.get(chunk) if chunk.compress else None
+        if compressed is None and chunk.compress and (fresh := self._fresh_delta(chunk, into)) is not None:
+            body.length = len(fresh)
+            return fresh
         if compressed is None:
             content = self._reader.read_chunk(chunk.root, chunk.index, into)
             if len(content) != chunk.length:
@@ -145,6 +153,20 @@ class Outbox:
                 return content
         body.length = len(compressed)
         return memoryview(compressed)
+
+    def _fresh_delta(self, chunk: SendChunk, into: memoryview) -> memoryview | None:
+        """Return the bytes to send for a delta of a fresh file, without hashing; None for any other chunk.
+
+        The cache keeps these apart. Otherwise it would repeat a wrong delta for as long as peers retry.
+        """
+        if not chunk.base or chunk.keep_base or not self._reader.is_fresh(chunk.root):
+            return None
+        if (delta := self._compressed.get(chunk, is_verified=False)) is None:
+            base = self._reader.read_base(chunk.root, chunk.index, chunk.base)
+            if base is None or not self._reader.read_fresh(chunk.root, chunk.index, into):
+                return None
+            delta = self._compressed.make_unverified(chunk, into, base)
+        return into if delta is None else memoryview(delta)
 
     def give_back(self, body: Body) -> None:
         """Release the buffer of a body that `borrow` returned."""

@@ -50,7 +50,7 @@ from ringgossip.storage.files.openers import is_on_volume
 from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.holdings.fresh import read_fresh
+from ringgossip.storage.holdings.fresh import is_fresh, read_base, read_fresh
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
 from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
@@ -471,6 +471,14 @@ class Store:
     def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
         """Fill `into` without hashing, for a peer; return False unless the file was just published."""
         return read_fresh(self._holdings, root, first, into)
+
+    def is_fresh(self, root: bytes) -> bool:
+        """Return whether `read_fresh` is likely to succeed. Never blocks."""
+        return is_fresh(self._holdings, root)
+
+    def read_base(self, root: bytes, index: int, hash_: bytes) -> memoryview | None:
+        """Return the delta base of a fresh chunk without hashing, for a peer; None if that is not safe."""
+        return read_base(self._holdings, root, index, hash_)
 
     def read_run(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with verified adjacent chunks; raises like `read_chunk`."""

@@ -178,6 +178,9 @@ class MemoryChunks:
         self.hashes: dict[int, bytes] = {}  # stands in for the manifest
         self.full = False
 
+    def is_fresh(self, root: bytes) -> bool:
+        return False
+
     def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
         return False
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from stores import MIB, content, flip, publish
 
+from ringgossip.content.chunks import decompress, hash_bytes
 from ringgossip.folders.sharing.reading import Reading, Unfinished
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks
@@ -95,3 +96,46 @@ def test_save_that_began_after_the_scan_is_not_published(store: Store, model: Pa
     with pytest.raises(Unfinished):
         store.prepare("models", model, model.name, reading=Reading(finished=(len(DATA), modified - 1)))
     assert store.prepare("models", model, model.name, reading=Reading(finished=(len(DATA), modified))).size
+
+
+# --- deltas ---------------------------------------------------------------------------------------
+
+NEXT = DATA[:-4] + b"step"
+
+
+def next_step(store: Store, path: Path) -> bytes:
+    """Rename the next version to `path`, publish it under the model's name, and return its root."""
+    path.with_name("next").write_bytes(NEXT)
+    return publish(store, path.with_name("next").replace(path), name="net.bin", sequence=2).root
+
+
+def received(store: Store, root: bytes, cache: CompressedChunks) -> tuple[bytes, bool]:
+    """Return the second chunk as a holder of `DATA` decodes it, and whether it was a delta."""
+    body = Body(SendChunk(bytes(16), 1, root, 1, MIB, compress=True, base=hash_bytes(DATA[MIB:])), MIB)
+    data = Outbox(store, None, BufferPool(MIB), lambda: None, cache).read(body, memoryview(bytearray(MIB)))
+    is_delta = 0 < len(data) < MIB
+    return decompress(data, MIB, memoryview(DATA[MIB:])) if is_delta else bytes(data), is_delta
+
+
+def test_delta_of_a_fresh_file_is_made_once_and_without_hashing(store, model, monkeypatch) -> None:
+    publish(store, model)
+    root, cache = next_step(store, model), CompressedChunks()
+    monkeypatch.setattr(reader, "hash_bytes", None)
+    assert received(store, root, cache) == (NEXT[MIB:], True)
+    monkeypatch.setattr(fresh, "read_at", None)
+    assert received(store, root, cache) == (NEXT[MIB:], True)
+
+
+def test_base_that_was_written_to_is_not_used(store: Store, model: Path) -> None:
+    publish(store, model)
+    root = next_step(store, model.with_name("other.bin"))
+    flip(model, MIB)
+    assert received(store, root, CompressedChunks()) == (NEXT[MIB:], False)
+
+
+def test_delta_of_silent_damage_is_not_served_after_a_minute(store, model, rotten, monkeypatch) -> None:
+    root, cache = next_step(store, model), CompressedChunks()
+    flip(model, MIB + 100)
+    assert received(store, root, cache)[0] not in (b"", NEXT[MIB:])
+    monkeypatch.setattr(fresh, "monotonic", lambda: fresh.FRESH_SECONDS)
+    assert received(store, root, cache) == (b"", False)

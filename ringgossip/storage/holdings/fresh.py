@@ -3,17 +3,20 @@
 A file is *fresh* for a minute after its publication, if every write must show in its times: no process had it
 open for writing, and its ctime was settled. After each read, its whole signature must be unchanged.
 
+Its delta base is not hashed either, if that was once fresh and shows no write since.
+
 Only peers get these bytes, because they verify every chunk. If the file is damaged without a trace in its
 times, they reject the chunk and request it again; after that minute, `Reader` hashes it and reports the loss.
 """
 
 import contextlib
+import math
 import os
 from typing import Final
 
 from ringgossip._base.clock import monotonic
 from ringgossip.errors import StoreError
-from ringgossip.storage.files.disk import Signature, read_at
+from ringgossip.storage.files.disk import Signature, read_at, read_bytes
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
 
@@ -24,6 +27,11 @@ def mark_fresh(place: Place) -> None:
     """Note that a file was hashed just now, and that any write since then changes its signature."""
     if place.kind is PlaceKind.USER:
         place.fresh_until = monotonic() + FRESH_SECONDS
+
+
+def is_fresh(holdings: Holdings, root: bytes) -> bool:
+    """Return whether a fresh file has this content, as far as the last read has shown."""
+    return any(monotonic() < place.fresh_until for place in holdings.table.places(root))
 
 
 def read_fresh(holdings: Holdings, root: bytes, first: int, view: memoryview) -> bool:
@@ -39,3 +47,21 @@ def read_fresh(holdings: Holdings, root: bytes, first: int, view: memoryview) ->
                 return True
         place.fresh_until = monotonic()
     return False
+
+
+def read_base(holdings: Holdings, root: bytes, index: int, hash_: bytes) -> memoryview | None:
+    """Return the chunk with this hash from another version of a fresh content; None if it needs hashing."""
+    others = holdings.table.other_versions(root)
+    bases = (other for other in others if holdings.manifests.has_chunk(other, index, hash_))
+    for place in (place for base in bases for place in holdings.table.places(base)):
+        if place.fresh_until == -math.inf or place.unsure:
+            continue
+        with contextlib.suppress(OSError, StoreError), holdings.files.get(place) as fd:
+            assert isinstance(fd, int)
+            chunk, state = read_bytes(fd, place.chunk_size, index * place.chunk_size), os.fstat(fd)
+            found = Signature.of(state)
+            # Renaming the next save over a file unlinks it, which changes its ctime.
+            if found == place.signature or (not state.st_nlink and found.same_file(place.signature)):
+                place.used_as_base = monotonic()
+                return memoryview(chunk)
+    return None
