@@ -1,12 +1,17 @@
-"""An author's published file serves as a delta base, also after a restart."""
+"""Which file serves as a delta base after a restart, or after a missed step."""
 
 from pathlib import Path
 
 import pytest
+from artifacts import Origin, manifest_of
 from stores import MIB, content, publish
 
+from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.record import Life, Record
 from ringgossip.storage.files import places
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings.table import PlaceTable
 from ringgossip.storage.published import files
 from ringgossip.storage.store import Store
 
@@ -38,3 +43,17 @@ def test_base_is_closed_where_it_would_block_a_rotation(model, tmp_path, monkeyp
     with Store.open(tmp_path / "data") as store:
         store._holdings.files.note_shared(tmp_path / "run")
         assert len(store._holdings.files) == open_files
+
+
+def test_base_of_a_new_step_is_the_one_saved_last_not_the_one_that_arrived_last() -> None:
+    def step(number: int) -> Record:
+        life = Life(published_at=1000 * number)
+        return Origin().record(manifest_of(100, str(number)), f"step-{number}/net.bin", "models", life=life)
+
+    table = PlaceTable()
+    for record in map(step, (2, 4, 3)):
+        signature = Signature(0, 0, 0, 0)
+        table.link(
+            record, Place(PlaceKind.REPLICA, Path(record.name), signature, record.root, record.chunk_size)
+        )
+    assert [place.root for place in table.relatives(step(5))] == [step(number).root for number in (4, 3, 2)]

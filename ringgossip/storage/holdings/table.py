@@ -12,6 +12,7 @@ from typing import Final
 from ringgossip._base.clock import monotonic
 from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip.content.chunks import TINY_BYTES
+from ringgossip.content.order import position
 from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.storage.files.places import Place, PlaceKind
@@ -32,6 +33,11 @@ def _series_of(record: Record) -> ArtifactKey | None:
         return None
     name, numbers = _DIGITS.subn("0", record.name)
     return record.key._replace(name=name) if numbers else None
+
+
+def _save_order(record: Record) -> tuple[int, int]:
+    """Sort a series as it was saved. A player that catches up gets step 4 before step 3."""
+    return position(record)[0], record.stamp
 
 
 class PlaceTable:
@@ -98,8 +104,8 @@ class PlaceTable:
         """
         with self._lock:
             latest = self._series.get(_series_of(record) or record.key, [])
-            earlier = [one for one in reversed(latest) if one.stamp <= record.stamp]
-            ranked = earlier + [one for one in latest if one.stamp > record.stamp]
+            earlier = [one for one in reversed(latest) if _save_order(one) <= _save_order(record)]
+            ranked = earlier + [one for one in latest if one not in earlier]
             return [self._versions[one.key][one] for one in ranked if one.key != record.key]
 
     def all_places(self) -> list[Place]:
@@ -131,7 +137,7 @@ class PlaceTable:
                 self._unsure[place] = None
             if (series := _series_of(record)) is not None:
                 latest = dict.fromkeys([*self._series.get(series, ()), record])
-                self._series[series] = sorted(latest, key=lambda one: one.stamp)[-_SERIES_LENGTH:]
+                self._series[series] = sorted(latest, key=_save_order)[-_SERIES_LENGTH:]
             versions = self._versions.setdefault(record.key, {})
             before = versions.get(record)
             versions[record] = place
