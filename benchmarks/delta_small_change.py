@@ -6,6 +6,8 @@ traffic in both directions, including gossip and TCP headers. The cases:
 
     games      a database of 10,000 self-play games (244 MB) gets 100 more
     model      1 % of the values change in a 100 MB bf16 checkpoint that `torch.save` overwrites
+    llm        the same in 4 GB of weights that are renamed into place, with the peers' memory and without
+               rsync; only with `--only llm`
     pages      1 % of the 4 KiB pages of a 1 GiB database get random bytes
     first      the 244 MB database goes to an empty peer, limited to 20 MB/s (`bandwidth:`)
 
@@ -20,6 +22,7 @@ daemon, 4 KiB blocks, `--inplace`) transfers the same change between the old and
 import argparse
 import contextlib
 import fcntl
+import filecmp
 import importlib.util
 import os
 import random
@@ -33,6 +36,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from _cluster import RSYNC_ACCOUNT, RunningPeer, cluster, free_port, scratch, table
 from _games import add_games
@@ -179,6 +183,30 @@ class Model:
         torch.save(self._weights, self._path)
 
 
+class LanguageModel:
+    _BLOCK = 4_000_000  # weights
+
+    def __init__(self, path: Path, scale: float) -> None:
+        import numpy as np
+
+        self._path, self._np, self._rng = path, np, np.random.default_rng(1)
+        with path.open("wb") as file:
+            for _ in range(int(500 * scale)):
+                file.write(self._bf16(self._BLOCK))
+
+    def _bf16(self, count: int) -> Any:
+        return ((0.02 * self._rng.standard_normal(count, "float32")).view("uint32") >> 16).astype("uint16")
+
+    def change(self) -> None:
+        saving = self._path.with_suffix(".tmp")
+        with self._path.open("rb") as old, saving.open("wb") as new:
+            while len(block := self._np.fromfile(old, "uint16", self._BLOCK)):
+                chosen = self._rng.integers(len(block), size=len(block) // 100)
+                block[chosen] = self._bf16(len(chosen))
+                new.write(block)
+        saving.replace(self._path)
+
+
 class Pages:
     kind, file, targets = "games", "pages.db", "<= 14 MB (aim 11.5)"
 
@@ -235,6 +263,23 @@ def measure_first(folder: Path, rounds: int, scale: float) -> list[list[str]]:
     return rows("first", samples, "<= 4 s (aim 3.3)")
 
 
+def measure_llm(folder: Path, rounds: int, scale: float) -> list[list[str]]:
+    """Measure steps of a language model, and print the peak memory of both peers."""
+    model, samples = LanguageModel(source := folder / "weights.bin", scale), []
+    with cluster(folder, 2) as peers:
+        ours(peers, "models", source)
+        for _ in range(rounds):
+            model.change()
+            time.sleep(1.0)
+            samples.append(ours(peers, "models", source))
+            copy = peers[1].wait_complete("models", "node-0", source.name, 1, 60)
+            if not filecmp.cmp(source, copy, shallow=False):
+                raise SystemExit("the copy differs")
+        sender, receiver = (peer.peak() / 1e6 for peer in peers)
+    print(f"Peak memory: the sender {sender:.0f} MB, the receiver {receiver:.0f} MB")
+    return rows("llm", {"ours": samples}, "")
+
+
 def rows(case: str, samples: dict[str, list[Sample]], targets: str) -> list[list[str]]:
     return [
         [
@@ -251,7 +296,7 @@ def rows(case: str, samples: dict[str, list[Sample]], targets: str) -> list[list
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--only", choices=[*CASES, "first"])
+    parser.add_argument("--only", choices=[*CASES, "first", "llm"])
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
     options = parser.parse_args()
@@ -269,6 +314,9 @@ def main() -> int:
                     found += measure_first(folder, rounds, scale)
                 else:
                     found += measure(case, folder, rounds, scale)
+    if options.only == "llm":
+        with scratch(options.folder) as folder:
+            found += measure_llm(folder, rounds, scale)
     print(f"What a change costs, {rounds} round(s), medians; link rate {_LINE}")
     print(table(["change and tool", "MB on the wire", "seconds", "target"], found))
     return 0
