@@ -40,9 +40,10 @@ class _Drawing:
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
         self._is_forking = seed % 13 == 7
-        self._takes_turns = seed % 19 in (2, 5) and not self._is_failover
         self._is_mirror = seed % 11 == 1
         has_program = with_programs and (self._is_mirror or seed % 9 == 8)
+        # The search on real peers draws without programs, and has its own stories of several trainers.
+        self._takes_turns = with_programs and seed % 19 in (2, 5) and not (self._is_failover or has_program)
         self._saving = Random(derive(seed, "saves")) if has_program else None
         self._is_fleet = seed % 17 in (3, 8, 12) and not self._is_pipeline
         self._is_returning = seed % 4 == 1 and not self._is_failover
