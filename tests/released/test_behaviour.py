@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 RECORDED = {path.parent.name: json.loads(path.read_text()) for path in sorted(HERE.glob("*/behaviour.json"))}
 CORRECTIONS = yaml.safe_load((HERE / "behaviour/corrections.yaml").read_text())
 CORRECTED = json.loads((HERE / "behaviour/corrected.json").read_text())  # where no release was right
-UNRELEASED_KEYS: set[str] = set()  # Each gets a setup once a release can record it.
+UNRELEASED_KEYS = {"deliver": {"exclude"}}  # Each gets a setup once a release can record it.
 
 
 def corrected_since(version: str) -> set[str]:
@@ -56,4 +56,4 @@ def test_each_correction_has_its_row_in_the_upgrade_guide(version: str) -> None:
 def test_setups_use_every_released_key(block: str, rule: type) -> None:
     used = {key for setup in SETUPS.values() for entry in setup.get(block, ()) for key in entry}
     keys = {field.name.removesuffix("_") for field in fields(rule)}
-    assert keys - used - {"kind", "folder"} == UNRELEASED_KEYS & keys
+    assert keys - used - {"kind", "folder"} == UNRELEASED_KEYS.get(block, set())

@@ -86,7 +86,7 @@ class Play(logging.Handler):
                 machine.ports = reserved
             self._machines = {machine.name: machine for machine in machines}
             has_commits = any("commit" in step for step in self.story["workload"])
-            oracle = HostOracle if isinstance(machines[0], ImportedMachine) else Oracle
+            oracle = HostOracle if any(isinstance(host, ImportedMachine) for host in machines) else Oracle
             self._oracle = (CommitOracle if has_commits else oracle)(machines, self._bucket, self.history)
             self._checkpoints = LastCheckpoints(machines, self.history)
             self._unsent_games = UnsentGames(self.history)
