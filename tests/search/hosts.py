@@ -145,8 +145,10 @@ def draw_hosts(seed: int) -> Data:
             for job in random.sample(jobs, random.randint(1, len(jobs))):
                 step("append", at, host, path=f"{run}/{job}")
             at += random.choice((1, 5, 20))
-            # A copy counts twice if its peer is killed between publishing and comparing it.
+            # A copy counts twice if its peer is killed between publishing and comparing it. So does a
+            # copy of a file whose earlier name has yet to end, because it stands for only one name.
             by_copying = random.random() < 0.3
+            at += 25 * by_copying
             if at > 25 and random.random() < 0.6:
                 offset = -0.5 if by_copying else random.choice((-0.5, 0.5))
                 step(random.choice(("crash", "restart")), at + offset, host, seconds=8)
