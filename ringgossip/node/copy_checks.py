@@ -91,6 +91,10 @@ class CopyChecks:
             is_start = await self._pools.copiers.call(
                 partial(is_start_of_any, paths[0], paths[1:], self.stop.is_set)
             )
+            # After a rotation, a version is kept under another path, and we may have read the next file.
+            now_at = map(self._store.path_of, effect.others)
+            if any(path not in (None, compared) for path, compared in zip(now_at, paths[1:], strict=True)):
+                return None
             return () if is_start else ("",)
         pairs = zip(paths[1:], effect.others, strict=True)
         versions = [Version(path, other.sequence > record.sequence) for path, other in pairs]
