@@ -36,6 +36,8 @@ def globs_of(match: Globs) -> tuple[str, ...]:
 
 def fits(name: str, match: Globs) -> bool:
     """Return whether a name fits any pattern of a `match:`. A folder's trailing `/` does not matter."""
+    if match == "*":  # the default, which every record meets several times
+        return True
     return any(fnmatchcase(name.removesuffix("/"), glob.removesuffix("/")) for glob in globs_of(match))
 
 

@@ -5,10 +5,14 @@ Up to `FEW` artifacts, a periodic check simply visits all. Beyond that it does o
 - it rests in proportion to their number (`rest_after`);
 - it gives the same answer for that long (`Survey`), if a late answer does no harm;
 - it visits a few at a time, the large ones more often (`Rounds`).
+
+Work that follows a change visits only what has changed, in batches (`Worklist`).
 """
 
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Final, Generic, TypeVar
 
 FEW = 1000
@@ -35,6 +39,31 @@ class Survey(Generic[T]):
         if self._last is None or self._last[0] != situation or now >= self._made_at + rest_after(count):
             self._last, self._made_at = (situation, make()), now
         return self._last[1]
+
+
+class Worklist(Generic[T]):
+    """A queue without duplicates. An item keeps its place, so that frequent additions starve none."""
+
+    def __init__(self, items: Iterable[T] = ()) -> None:
+        self._items = OrderedDict.fromkeys(items)  # A dict gets slow when its first items are deleted.
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def add(self, item: T) -> None:
+        self._items[item] = None
+
+    def extend(self, items: Iterable[T]) -> None:
+        self._items |= dict.fromkeys(items)
+
+    def take(self, count: int) -> list[T]:
+        """Remove and return up to `count` items, the oldest first."""
+        taken = list(islice(self._items, count))
+        for item in taken:
+            del self._items[item]
+        if not self._items:
+            self._items.clear()  # Deleting its items does not shrink a dict.
+        return taken
 
 
 class Rounds(Generic[T]):

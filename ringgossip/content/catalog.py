@@ -31,7 +31,7 @@ The caller verifies the signatures of records and certificates before offering t
 """
 
 import heapq
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import chain, groupby
@@ -132,12 +132,12 @@ class Catalog:
         self._limits = limits if limits is not None else CatalogLimits()
         self._sets = sets = Sets(self.kinds)
         self._records: dict[str, dict[bytes, Record]] = {kind: {} for kind in self.kinds}
-        # Usually one record per name; a tuple if several origins use the name.
-        self._names: dict[str, dict[str, Record | tuple[Record, ...]]] = {kind: {} for kind in self.kinds}
+        # Usually one record per name; a table by origin if several origins use the name.
+        self._names: dict[str, dict[str, Record | dict[str, Record]]] = {kind: {} for kind in self.kinds}
+        self._authored: dict[str, dict[bytes, Record]] = {}  # by origin and key hash
         self._beyond_rights: dict[bytes, Record] = {}  # those of `_records` that are in no index
         self._proofs: dict[bytes, Record] = {}
         self._counts: dict[str, int] = {}
-        self._keys_of: dict[str, set[bytes]] = {}  # only for origins that `keys_of` was called with
         self._roots: dict[str, RootIndex] = {}  # only for kinds that `with_root` was called with
         self.cutoffs = Cutoffs(self._may_end)
         self.steps = Steps(self)
@@ -155,6 +155,8 @@ class Catalog:
         self.certificates = certificates.all
         self.certificate_by_hash = certificates.by_hash
         self.joined_by = certificates.joined_by
+        self.tokens = certificates.tokens
+        self.nodes_of = certificates.nodes_of
         self.newest = certificates.newest
         self.ended = certificates.ended
         self.retired = certificates.retired
@@ -195,8 +197,10 @@ class Catalog:
 
     def in_memory(self, key_hash: bytes) -> Record | None:
         """Like `with_key_hash`, but return None for an archived record. For work that spans many keys."""
-        found = (records.get(key_hash) for records in self._records.values())
-        return next((record for record in found if record is not None), None)
+        for records in self._records.values():
+            if key_hash in records:
+                return records[key_hash]
+        return None
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -223,6 +227,15 @@ class Catalog:
             else:
                 yield from records.values()
 
+    def key_hashes(self, kind: str | None = None) -> list[bytes]:
+        """Return the key hashes of `records`, for a caller that goes through them in batches."""
+        tables = self._records.values() if kind is None else [self._records.get(kind, {})]
+        return [key_hash for table in tables for key_hash in table if key_hash not in self._beyond_rights]
+
+    def authored(self, origin: str) -> Mapping[bytes, Record]:
+        """Return those of `records` that one node has published, by key hash."""
+        return self._authored.get(origin, {})
+
     def with_archived(self, kind: str | None = None, origin: str | None = None) -> Iterator[Record]:
         """Yield every record, and read the archived ones. Slow: only for a caller that asks for them."""
         in_memory = chain(self.records(kind), self._beyond_rights.values())
@@ -234,11 +247,12 @@ class Catalog:
         """Return how many names an origin has used, ended ones included, and the limit per origin."""
         return self._counts.get(origin, 0), self._limits.records_per_origin
 
-    def keys_of(self, origin: str) -> Set[bytes]:
-        """Return the key hashes of an origin's artifacts. Only the first call scans the catalog."""
-        if origin not in self._keys_of:
-            self._keys_of[origin] = set(self._scan_keys(origin))
-        return self._keys_of[origin]
+    def is_by(self, origin: str, key_hash: bytes) -> bool:
+        """Return whether a node has published an artifact, without reading an archived record."""
+        if (record := self.in_memory(key_hash)) is not None:
+            return record.origin == origin
+        summary = self.archive.find(key_hash)
+        return summary is not None and summary.group.origin == origin
 
     def _scan_keys(self, origin: str) -> Iterator[bytes]:
         for records in self._records.values():
@@ -289,6 +303,12 @@ class Catalog:
             return False
         return self.is_counted_out(record) or self.is_renamed(record)
 
+    def may_hide_others(self, authors: Set[str]) -> bool:
+        """Return whether a cutoff or an archived rename of these nodes may hide another's version."""
+        withdrawn = (group for group, _ in self.archive.counts() if group.end is End.WITHDRAWN)
+        has_renames = any(group.origin in authors and not KINDS[group.kind].live for group in withdrawn)
+        return has_renames or self.cutoffs.is_any_by(authors)
+
     def is_renamed(self, record: Record) -> bool:
         """Return whether a name is withdrawn only because its file was renamed."""
         return self.unlisted(record) is Unlisted.WITHDRAWN and record.life.renamed
@@ -317,13 +337,13 @@ class Catalog:
 
     def signed_by(self, name: str, generation: int | None) -> Iterator[Record]:
         """Yield the listed records of a token's nodes, or of a node up to this generation (None: all)."""
-        signers = {
-            one.peer_id
-            for one in self.certificates()
-            if (one.name == name and (generation is None or one.generation <= generation))
-            or (one.grant is not None and one.grant.token == name)
-        }
-        return (record for record in self.listed() if record.signer in signers)
+        for origin in self.nodes_of(name):
+            for record in self.authored(origin).values():
+                signer = self._certificates[record.signer]
+                is_of_node = origin == name and (generation is None or signer.generation <= generation)
+                is_of_token = signer.grant is not None and signer.grant.token == name
+                if (is_of_node or is_of_token) and not self.unlisted(record):
+                    yield record
 
     def is_unlisted(self, key: ArtifactKey) -> bool:
         """Return whether an artifact is known but unlisted, so that no peer relies on a copy of it."""
@@ -345,8 +365,8 @@ class Catalog:
 
     def namesakes(self, kind: str, name: str) -> Iterable[Record]:
         """Return the records of this name that are not archived, in no order."""
-        held = self._names[kind].get(name, ())
-        return (held,) if isinstance(held, Record) else held
+        held = self._names[kind].get(name, {})
+        return (held,) if isinstance(held, Record) else tuple(held.values())
 
     def with_root(self, kind: str, root: bytes) -> list[Record]:
         """Return the records with this content, also ended or lately superseded ones, but no archived ones.
@@ -527,7 +547,6 @@ class Catalog:
         self.archive.remove(summary.key_hash)
         self._sets.changing(summary.group.set).remove(summary.key_hash)
         self._counts[origin] -= 1
-        self._keys_of.get(origin, set()).discard(summary.key_hash)
         self._full.pop(origin, None)
         return None
 
@@ -600,8 +619,6 @@ class Catalog:
         else:
             self._counts[origin] = count + 1
         self._link(key_hash, record)
-        if origin in self._keys_of:
-            self._keys_of[origin].add(key_hash)
         self._sets.changing(self.set_of(record)).insert(key_hash, record.hash)
         return Admission(Outcome.NEW, displaced=displaced, crowded=displaced is not None)
 
@@ -618,12 +635,19 @@ class Catalog:
         self.steps.replace(old, new)
         if kind in self._roots:
             self._roots[kind].replace(old, new)
-        by_origin: dict[str, Record | None] = {one.origin: one for one in self.namesakes(kind, name)}
-        by_origin[changed.origin] = new
-        if named := tuple(filter(None, by_origin.values())):
-            self._names[kind][name] = named if len(named) > 1 else named[0]
+        held = self._names[kind].get(name, {})
+        named = {held.origin: held} if isinstance(held, Record) else held
+        authored = self._authored.setdefault(changed.origin, {})
+        if new is None:
+            del named[changed.origin], authored[key_hash]
+        else:
+            named[new.origin] = authored[key_hash] = new
+        if named:
+            self._names[kind][name] = named if len(named) > 1 else next(iter(named.values()))
         else:
             del self._names[kind][name]
+        if not authored:
+            del self._authored[changed.origin]
 
     def _link(self, key_hash: bytes, record: Record) -> None:
         self._records[record.kind][key_hash] = record
@@ -639,8 +663,6 @@ class Catalog:
 
     def _remove(self, key_hash: bytes, record: Record) -> None:
         self._unlink(key_hash, record)
-        if record.origin in self._keys_of:
-            self._keys_of[record.origin].remove(key_hash)
         self._sets.changing(self.set_of(record)).remove(key_hash)
         self._proofs.pop(key_hash, None)
 

@@ -31,7 +31,7 @@ class Certificates:
         # By node name, the certificate and the retirement order with the highest generation.
         self._newest: dict[str, NodeCertificate] = {}
         self._orders: dict[str, NodeCertificate] = {}
-        self._joined: dict[str, int] = {}  # number of certificates per token
+        self._joined: dict[str, list[str]] = {}  # token -> the name in each of its certificates
 
     def __getitem__(self, peer_id: PeerId) -> "NodeCertificate":
         return self._certificates[peer_id]
@@ -50,7 +50,15 @@ class Certificates:
 
     def joined_by(self, token: str) -> int:
         """Return the number of known certificates that were issued with this token."""
-        return self._joined.get(token, 0)
+        return len(self._joined.get(token, ()))
+
+    def tokens(self) -> list[str]:
+        """Return the tokens with which any node has joined."""
+        return list(self._joined)
+
+    def nodes_of(self, name: str) -> list[str]:
+        """Return the nodes that an order for this name concerns: those of a token, or that one node."""
+        return list(dict.fromkeys(self._joined.get(name, [name])))
 
     def newest(self, name: str) -> "NodeCertificate | None":
         """Return the node's certificate with the highest generation."""
@@ -104,7 +112,7 @@ class Certificates:
         set_ = CERTIFICATES if certificate.grant is None else JOINED[CERTIFICATES]
         self._sets.changing(set_).insert(key_hash, hash_bytes(certificate.der))
         if certificate.grant is not None:
-            self._joined[certificate.grant.token] = self.joined_by(certificate.grant.token) + 1
+            self._joined.setdefault(certificate.grant.token, []).append(certificate.name)
         self.may_unlist |= certificate.may is not None or bool(certificate.retires)
         latest = self._orders if certificate.retires else self._newest
         known = latest.get(certificate.name)
@@ -118,5 +126,5 @@ class Certificates:
         self._sets.copy_certificates(other._sets)
         self._newest = dict(other._newest)
         self._orders = dict(other._orders)
-        self._joined = dict(other._joined)
+        self._joined = {token: list(names) for token, names in other._joined.items()}
         self.may_unlist = other.may_unlist

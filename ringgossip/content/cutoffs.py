@@ -14,7 +14,8 @@ sidecars, unless they are pinned or offloaded. Releases before 0.6.0 go on listi
 Like all of the catalog, the result depends only on the set of records and certificates.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
+from itertools import chain
 from typing import NamedTuple
 
 from ringgossip.content.order import is_mirrored
@@ -62,6 +63,12 @@ class Cutoffs:
                 found = self._by_series[kind, series].values()
                 self._sorted[kind, series] = sorted(found, key=lambda cutoff: -cutoff.position)
             yield from self._sorted[kind, series]
+
+    def is_any_by(self, authors: Container[str]) -> bool:
+        """Return whether one of these nodes has signed a cutoff."""
+        by_series = (key.origin for carriers in self._by_series.values() for key in carriers)
+        by_name = (origin for carriers in self._by_name.values() for origin in carriers)
+        return any(origin in authors for origin in chain(by_series, by_name))
 
     def highest(self, kind: str, series: int, name: str) -> int:
         """Return the highest cutoff that could end a record of this name; 0 if there is none."""

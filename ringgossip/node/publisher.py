@@ -15,6 +15,7 @@ from typing import Any
 import trio
 
 from ringgossip._base.frozen import frozen
+from ringgossip._base.passes import Worklist
 from ringgossip._base.paths import exists
 from ringgossip._base.text import names_text, quoted
 from ringgossip.collecting.reading import FOLDER
@@ -273,11 +274,15 @@ class Publisher:
     @cached_property
     def _names(self) -> "OwnNames":
         core = self._engine.core
-        names = OwnNames(core.name, self._is_listed)
-        for record in core.query.records():
-            if record.origin == core.name:
-                names.add(record.kind, record.name)
+        names = OwnNames(core.name, self._is_listed, self._is_archived)
+        for record in core.query.authored(core.name).values():
+            names.add(record.kind, record.name)
         return names
+
+    def _is_archived(self, kind: str, name: str) -> bool:
+        core = self._engine.core
+        key = ArtifactKey(kind, core.name, name)
+        return key.hash not in core.query.authored(core.name) and core.query.is_unlisted(key)
 
     def _is_listed(self, kind: str, name: str) -> bool:
         core = self._engine.core
@@ -491,6 +496,9 @@ class Publisher:
 # --- name conflicts on case-insensitive filesystems -----------------------------------------------
 
 
+_CHECKS_PER_NAME = 2  # more than 1, so that ended names leave faster than new ones come
+
+
 class OwnNames:
     """Detects conflicts among the names that one peer has published or is publishing.
 
@@ -499,9 +507,16 @@ class OwnNames:
     not depend on which other records exist.
     """
 
-    def __init__(self, origin: str = "", is_listed: Callable[[str, str], bool] = lambda *_: True) -> None:
+    def __init__(
+        self,
+        origin: str = "",
+        is_listed: Callable[[str, str], bool] = lambda *_: True,
+        is_archived: Callable[[str, str], bool] = lambda *_: False,
+    ) -> None:
         self._origin = origin
         self._is_listed = is_listed
+        self._is_archived = is_archived
+        self._known = Worklist[tuple[str, str]]()  # the published names, in the order of their next check
         # (kind, folded path) -> the names, published or claimed, at that path and below it
         self._at: dict[tuple[str, str], dict[str, None]] = {}
         self._below: dict[tuple[str, str], dict[str, None]] = {}
@@ -513,11 +528,24 @@ class OwnNames:
         return [self._at.setdefault((kind, folded), {}), *above]
 
     def add(self, kind: str, name: str) -> None:
-        """Note a name that was published."""
+        """Note a name that was published. Each call also forgets a few that have long ended."""
+        for other in self._known.take(_CHECKS_PER_NAME):
+            if other not in self._claimed and self._is_archived(*other):
+                self._remove(*other)
+            else:
+                self._known.add(other)
+        self._known.add((kind, name))
         for group in self._groups(kind, name):
             group[name] = None
         if (kind, name) in self._claimed:
             self._claimed[kind, name] = True
+
+    def _remove(self, kind: str, name: str) -> None:
+        folded = fold_name(name).removesuffix("/")
+        for table, path in (self._at, folded), *((self._below, folder) for folder in _folders(folded)):
+            del table[kind, path][name]
+            if not table[kind, path]:
+                del table[kind, path]
 
     @contextmanager
     def claim(self, kind: str, name: str, ending: Container[str] = ()) -> Iterator[None]:
@@ -547,8 +575,8 @@ class OwnNames:
         try:
             yield
         finally:
-            for group in () if self._claimed.pop((kind, name)) else groups:
-                del group[name]
+            if not self._claimed.pop((kind, name)):
+                self._remove(kind, name)
 
     def rivals(self, kind: str, name: str) -> Iterator[str]:
         """Yield all conflicting names. One that has ended counts only where case makes the difference."""

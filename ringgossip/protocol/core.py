@@ -602,6 +602,27 @@ class WantChanged:
 
 
 @frozen
+class Retired:
+    """An artifact has ended because its author was retired; see `catalog/retirements.py`."""
+
+    record: Record
+
+
+@frozen
+class Rescanned:
+    """A rescan has reached an artifact that we hold, so its holders may have changed."""
+
+    record: Record
+
+
+@frozen
+class SurvivorChanged:
+    """An artifact is lost, has another fallback, or is whole again; see `replicas/survivors.py`."""
+
+    record: Record
+
+
+@frozen
 class RankChanged:
     """Other authors have outranked a listed artifact, or no longer do; see `policy/ranking.py`."""
 
@@ -752,6 +773,9 @@ Notice = (
     | MetadataChanged
     | WantChanged
     | RankChanged
+    | Retired
+    | Rescanned
+    | SurvivorChanged
     | OlderVersionKnown
     | HeartbeatReceived
     | NeedCertificate

@@ -359,7 +359,13 @@ class AbsentHolder(Message):
 
 @frozen
 class HoldingsWanted(Message):
-    """Requests the receiver's full list of holdings, because the sender's view of them differs."""
+    """Requests the receiver's full list of holdings, because the sender's view of them differs.
+
+    With `paged`, the receiver may pause after a few parts. `more` then requests the next ones.
+    """
+
+    paged: bool = False
+    more: bool = False
 
 
 @frozen
@@ -369,6 +375,7 @@ class HoldingsList(Message):
     first: bool
     last: bool
     entries: Annotated[bytes, Bytes(72 * 4000, multiple=72)]
+    pauses: bool = False  # The next part follows only on request.
 
 
 # --- replication and user requests (links only) ---------------------------------------------------

@@ -44,7 +44,7 @@ def answers(catalog: Catalog) -> list[Any]:
     found += [
         set(catalog.with_archived()),
         set(catalog.with_archived("games", "bob")),
-        set(catalog.keys_of("bob")),
+        {one.key for one in catalog.with_archived() if catalog.is_by("bob", one.key.hash)},
     ]
     for kind, name in ((kind, name) for kind in ("models", "games") for name in NAMES):
         for query in (

@@ -290,8 +290,22 @@ class Planner:
         `records` omits an expired record once it is archived, and its file may still have to be removed.
         """
         entries = (entry for entry in list(self.entries.values()) if entry.contents or entry.signature)
-        records = sorted(self.query.records(), key=lambda record: record.withdrawn)
+        records = sorted(filter(self._needs_check, self.query.records()), key=lambda record: record.withdrawn)
         return [record.key for record in records] + [entry.key for entry in entries if not entry.subject]
+
+    def _needs_check(self, record: Record) -> bool:
+        """Return False for games that are not here, and would be linked. Their arrival marks them.
+
+        Most games of an old cluster are lost, or kept by other trainers. A folder of copies checks those too,
+        because it may need them in spite of `keep:`.
+        """
+        query = self.query
+        if not KINDS[record.kind].has_games or record.withdrawn or query.is_ours(record):
+            return True
+        if query.visible(record.key) or query.shared_copy(record.key):
+            return True
+        rule = self.rule_for(record.key)
+        return rule is None or not may_link(rule, mirrored=False)
 
     def check_authors(self, now: float) -> None:
         """Schedule the checks that time or membership has made necessary.

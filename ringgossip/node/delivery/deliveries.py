@@ -11,6 +11,7 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
+from ringgossip._base.passes import Worklist
 from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
 from ringgossip.content.pointers import Target
@@ -55,6 +56,7 @@ _CHANGES = (
     ArtifactWithdrawn,
     VersionLost,
 )
+_BATCH = 1000
 
 
 class Deliveries:
@@ -65,6 +67,8 @@ class Deliveries:
         self._commands = Commands(lambda: engine.config.deliver)
         self._destinations: dict[Path, Destination] = {}
         self._stale = trio.Event()
+        self._is_all_stale = True
+        self._retired = Worklist[ArtifactKey]()
         self.local_games = LocalGames(engine, self._mark)
         engine.store.users_files = self.local_games.likely_equal
         self.written_links = WrittenLinks(engine, self._all)
@@ -98,7 +102,10 @@ class Deliveries:
             kind, origin, name = event.artifact.split("/", 2)
             for each in dict.fromkeys((subject_of(name), name)):
                 self._mark(ArtifactKey(kind, origin, each))
-        elif isinstance(event, NodeRetired):
+        elif isinstance(event, NodeRetired) and self._destinations:
+            keys = self._engine.core.query.concerned_by_retiring(event.name)
+            self._is_all_stale |= keys is None
+            self._retired.extend(keys or ())
             self._stale.set()
 
     def _mark(self, key: ArtifactKey) -> None:
@@ -118,6 +125,7 @@ class Deliveries:
             destination.planner.rules = [one for one in self._engine.config.deliver if one.folder == folder]
         for found in self._not_permitted():
             log.warning("%s", found.message)
+        self._is_all_stale = True
         self._stale.set()
 
     async def run(self) -> None:
@@ -129,12 +137,17 @@ class Deliveries:
                 nursery.start_soon(keep_running, "lines written to replicas", self.written_links.run)
                 while True:
                     self._stale = trio.Event()
+                    is_all_stale, self._is_all_stale = self._is_all_stale, False
                     for folder, destination in self._destinations.items():
-                        if folder in started:
-                            await destination.mark_all()
-                        else:
+                        if folder not in started:
                             started.add(folder)
                             nursery.start_soon(keep_running, f"delivering to {folder}", destination.run)
+                        elif is_all_stale:
+                            await destination.mark_all()
+                    while self._retired:
+                        for key in self._retired.take(_BATCH):
+                            self._mark(key)
+                        await trio.lowlevel.checkpoint()
                     await self._stale.wait()
         finally:
             for destination in self._destinations.values():

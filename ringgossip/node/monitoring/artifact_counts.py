@@ -27,8 +27,14 @@ class ArtifactCounts:
         engine.events.subscribe(self._hear)
 
     def _hear(self, event: Event) -> None:
-        if isinstance(event, NodeRetired) or len(self._changed) > _MAX_CHANGED:
+        if len(self._changed) > _MAX_CHANGED:
             self._valid_until = None
+        elif isinstance(event, NodeRetired):
+            keys = self._query.concerned_by_retiring(event.name)
+            if keys is None or len(keys) > _MAX_CHANGED:
+                self._valid_until = None
+            else:
+                self._changed.update(key.text for key in keys)
         elif self._valid_until is not None and (artifact := getattr(event, "artifact", "")).count("/") >= 2:
             self._changed.add(artifact)
 

@@ -457,6 +457,10 @@ class Authorship:
         life = draft.life.resumed(last)
         return replace(draft, life=life if is_live else life._replace(earlier_runs=b""))
 
+    def archived(self, key: ArtifactKey) -> None:
+        """Forget a name that has ended. If it is used again, that version begins a run."""
+        self._resumed.pop(key, None)
+
     def _is_detached(self, known: Record) -> bool:
         """Return whether no file on this machine descends from our newest version."""
         return known.store != self._store or self._flags.is_detached(known.key)

@@ -166,6 +166,11 @@ class RetentionRules:
                 self._changed[record.key] = None
             self._due = min(self._due, now + _DELAY)
 
+    def archived(self, key: ArtifactKey) -> None:
+        """Forget a name that has ended."""
+        if self._own is not None:
+            self._own.pop(key, None)
+
     def _concerns_rules(self, record: Record) -> bool:
         if record.origin != self._name and not (record.series or target_of(record) or named_path(record)):
             return False
@@ -261,9 +266,7 @@ class RetentionRules:
 
     def _listed(self) -> list[Record]:
         if self._own is None:
-            self._own = {
-                record.key: None for record in self._catalog.records() if record.origin == self._name
-            }
+            self._own = {record.key: None for record in self._catalog.authored(self._name).values()}
         records = (self._catalog.get(key) for key in self._own)
         listed = [record for record in records if record is not None and not self._catalog.unlisted(record)]
         self._own = {record.key: None for record in listed}

@@ -49,6 +49,11 @@ class Series:
             del self._members[record.kind, record.series][member.key]
         return [Expired(member) for member in ended]
 
+    def archived(self, key: ArtifactKey) -> None:
+        """Forget a pointer that has ended."""
+        self._pointers.pop(key, None)
+        self._named_paths.pop(key, None)
+
     def _known(self, kind: str, series: int) -> list[Record]:
         found = filter(None, map(self._catalog.get, self._members.pop((kind, series), ())))
         records = [record for record in found if record.series == series and not record.withdrawn]

@@ -135,6 +135,9 @@ _NOTICES: dict[type, _Row] = {
     **_notice(core.WantChanged, on_records.want_changed),
     **_notice(core.RankChanged, on_records.rank_changed),
     **_notice(core.Expired, on_records.expired),
+    **_notice(core.Retired, lambda m, x, now: on_records.ended(m, x.record, now)),
+    **_notice(core.Rescanned, on_copies.rescanned),
+    **_notice(core.SurvivorChanged, on_records.survivor_changed),
     **_notice(core.OlderVersionKnown, lambda m, x, now: m.survivors.older_version_known(x.record.key, now)),
     **_notice(core.RemoveCopy, on_copies.remove),
     **_notice(

@@ -5,9 +5,10 @@ return None. Nothing here raises because of what another peer sent: a protocol v
 an event.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ringgossip._base.disk_use import DiskUse
+from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, PeerMisbehaved, UsageError
@@ -15,6 +16,7 @@ from ringgossip.events import SIGNALS, BulkConnectionFailed, GossipKeysRefused, 
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.extension import Extension
+from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem
 from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.catalog.choice import Slot
@@ -120,10 +122,15 @@ class PeerCore:
         proof = m.catalog.ended(m.signer.certificate)
         out: Out = [] if proof is None else on_certificates.ours_ended(m, proof)
         out += [PersistCertificate(m.signer.certificate.der), *m.membership.start(now)]
-        m.survivors.members_changed(now)
+        m.survivors.check_all(now)
+        has_many = bool(rest_after(len(m.catalog)))
         for record in m.catalog.records():
-            m.archiving.consider(record, now)
-            if m.inventory.holds(record):
+            if m.catalog.unlisted(record):
+                m.archiving.consider(record, now)
+                continue
+            # Many small files would delay our first answer. The first rescan finds them, in batches.
+            can_wait = has_many and record.size <= SMALL_BYTES and not KINDS[record.kind].essential
+            if can_wait or m.inventory.holds(record):
                 continue
             # Backup holders are chosen by the rescan that follows once membership has settled.
             is_for_us = not m.rules.is_backup_copy(record) or m.rules.is_asked(record)
@@ -550,9 +557,9 @@ class PeerCore:
         m = self.machines
         return finish(m, on_records.persisted(m, record, now), now)
 
-    def records_archived(self, records: Iterable[Record] | None, now: float) -> list[Effect]:
+    def records_archived(self, records: Sequence[Record] | None, now: float) -> list[Effect]:
         """Handle the records of `ArchiveRecords` that were stored; None if the write failed."""
-        self.machines.archiving.stored(records, now)
+        on_records.archived(self.machines, records, now)
         return finish(self.machines, [], now)
 
     def persist_failed(self, record: Record, reason: str, now: float) -> list[Effect]:

@@ -4,7 +4,7 @@ Each state machine handles one subject. It receives the machines that it queries
 returns effects for the driver and notices for other machines. All of a peer's state is reachable from here.
 """
 
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
@@ -24,6 +24,7 @@ from ringgossip.protocol.catalog.archiving import Archiving
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
+from ringgossip.protocol.catalog.retirements import Retirements
 from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.cluster_clock import ClusterClock
@@ -50,6 +51,7 @@ from ringgossip.protocol.replicas.awaiting import Awaiting
 from ringgossip.protocol.replicas.backups import Backups
 from ringgossip.protocol.replicas.cleanups import CleanUps
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
+from ringgossip.protocol.replicas.departed import Departed
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.endings import Endings
@@ -159,6 +161,8 @@ class Machines:
             is_needed=lambda record: self.needs.is_needed(record),
             incumbents=lambda record: self.placement.incumbents(record),
             awaited=lambda record: self.awaiting.holders(self.placement.current(record) or record),
+            keys_of=lambda peer: self.placement.keys_of(peer),
+            is_unplaced=lambda record: self.placement.is_unplaced(record),
             may_volunteer=lambda record: self.backups.may_volunteer(record),
             has_room=lambda record: self.backups.ask_for_room(record),
             choose=choose,
@@ -303,6 +307,7 @@ class Machines:
             outline=self.outline,
         )
         self.audience: Audience = Audience(context)
+        self.retirements = Retirements(self.catalog, self.settings.replicas)
         self.announcing = Announcing(context, audience=self.audience, knows_set=self.knows_set)
         self.batches: Batches = Batches(
             context,
@@ -333,6 +338,7 @@ class Machines:
     def _build_replicas(self, context: Context, restored: Restored) -> None:
         """Construct the machines that repair, retain and verify copies, and the bucket."""
         self.awaiting: Awaiting = Awaiting(context)
+        self.departed = Departed(context)
         self.shared_storage = SharedStorage(context)
         self.keep = KeepRules(context)
         self.last_checkpoints = LastCheckpoints(context)
@@ -404,8 +410,8 @@ class Machines:
         self.relaying = Relaying(
             context,
             self.valid_certificate,
-            lambda holder: self.replica_map.booked(holder, self.catalog.keys_of(self.name)),
-            lambda: self.replica_map.counted(self.catalog.keys_of(self.name)),
+            lambda holder: self.replica_map.booked(holder, partial(self.catalog.is_by, self.name)),
+            lambda: self.replica_map.counted(self.catalog.authored(self.name).keys()),
         )
 
         self.bucket: BucketMachine = BucketMachine(
@@ -493,6 +499,7 @@ class Machines:
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
             self.announcing, self.batches, self.backups, self.awaiting, self.trash, self.ranking,
+            self.retirements, self.departed,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(

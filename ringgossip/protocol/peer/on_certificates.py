@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable
 
-from ringgossip.content.catalog import Unlisted
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import CertificateExpires, NameTakenOver, NodeRetired
 from ringgossip.identity import PeerId
@@ -21,7 +20,7 @@ from ringgossip.protocol.core import (
     Tell,
 )
 from ringgossip.protocol.membership.token_admission import TOO_MANY
-from ringgossip.protocol.peer import on_members, on_records
+from ringgossip.protocol.peer import on_members
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.wire.messages import Certificates, CertificatesWanted, Extensions
 
@@ -73,16 +72,13 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
         m.bucket.discovery.orders_changed(now)
     if catalog.retired(name) != retired:
         out.append(Tell(NodeRetired(name, certificate.generation)))
-        m.series.restore()
+        if catalog.cutoffs.is_any_by(set(catalog.nodes_of(name))):
+            # The checkpoints of other authors that its cutoffs had ended are listed again.
+            m.series.restore()
+            m.rules.rescan(now)
+            m.survivors.check_all(now)
         m.retention_rules.changed(None, now)
-        # A token's name is not an origin, so revoking a token requires checking every record.
-        named = [
-            record for record in catalog.records() if record.origin == name or name.startswith(TOKEN_NAMES)
-        ]
-        for record in named:
-            if catalog.unlisted(record) is Unlisted.RETIRED:
-                out += on_records.ended(m, record, now)
-        out += _credentials_ended(m, now)
+        out += m.retirements.retired(name, now) + _credentials_ended(m, now)
     elif holder is not None and catalog.ended(holder) and _is_known(m, holder.peer_id):
         out += _credentials_ended(m, now)
     return out
@@ -115,7 +111,7 @@ def _is_known(m: Machines, peer: PeerId) -> bool:
 def _credentials_ended(m: Machines, now: float) -> Out:
     """Handle a revocation: send the revoked peers the proof, and close their links."""
     out = m.membership.credentials_changed(now)
-    m.rules.rescan(now)  # Repair may have been waiting for one of them.
+    m.awaiting.credentials_ended(now)
     for peer in m.dialing.peers():
         certificate = m.catalog.certificate(peer)
         proof = None if certificate is None else m.catalog.ended(certificate)

@@ -19,6 +19,7 @@ from ringgossip.protocol.core import (
     Evict,
     Out,
     RemoveCopy,
+    Rescanned,
     SendLocation,
     Source,
     Tell,
@@ -101,6 +102,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
 
     # Notify the machines that wait for it, or that may now upload, remove or offer something.
     m.offers.here(record.key)
+    m.rules.copies_changed(m.catalog.in_memory(record.key.hash) or record)
     m.bucket.uploads.changed(record, now)
     m.pending_fetches.check(record.key, now)
     m.bucket.kept.check(record, now)
@@ -206,6 +208,8 @@ def drop_superseded(m: Machines, now: float) -> Out:
 def no_longer_held(m: Machines, record: Record, now: float) -> Out:
     """Notify the other state machines and peers that we no longer hold this version."""
     m.retention.gone(record)
+    if newest := m.catalog.in_memory(record.key.hash):
+        m.rules.copies_changed(newest)
     m.unsent_versions.recount(record.key)
     m.archiving.consider(record, now)
     m.survivors.copy_dropped(entry_of(record), now)
@@ -286,7 +290,8 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
         m.survivors.copy_dropped(entry, now)
         if newest := m.catalog.in_memory(key_hash_of(entry)):
             m.backups.holders_changed(newest, now)
-            m.repair.copy_dropped(newest.key)
+            m.repair.holders_changed(newest.key)
+            m.rules.copies_changed(newest)
     if not entries:
         return out
     name = m.membership.name_of(holder)
@@ -306,6 +311,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
         record = m.catalog.in_memory(key_hash_of(entry))
         if record is not None:
             out += m.survivors.copy_found(record.key, now)
+            m.rules.copies_changed(record)
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
                 out += [] if m.rules.wanting(record) else m.transfer.unwant(record.key, now)
             out += m.transfer.copy_confirmed(record.key, holder, now)
@@ -316,6 +322,12 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
             out += m.repair.copied(record.key, now)
             m.retention_rules.changed(record, now)
     return out + m.shared_storage.copied(holder, entries, now)
+
+
+def rescanned(m: Machines, notice: Rescanned, now: float) -> Out:
+    """Have the other copies of an artifact counted again."""
+    m.repair.holders_changed(notice.record.key)
+    return []
 
 
 def earlier_offered(m: Machines, offer: EarlierOffer, sender: PeerId, source: Source, now: float) -> Out:

@@ -64,7 +64,7 @@ def _admit(
     out += m.serving.link_opened(peer, now)
     out += m.replica_map.link_opened(peer, now)
     m.relaying.link_opened(peer)
-    m.survivors.members_changed(now)
+    m.survivors.member_changed(peer, now)
     out += m.transfer.link_opened(peer, now)
     out += m.anti_entropy.link_opened(peer, now)
     m.shared_storage.expedite(now)

@@ -28,7 +28,8 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.backups.member_up(notice.peer, now, was_awaited=was_awaited)
     m.transfer.backlog.member_up(notice.peer, now)
     m.remembered.members_changed(now)
-    m.survivors.members_changed(now)
+    m.survivors.member_changed(notice.peer, now)
+    m.departed.member_up(notice.peer)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.fetches.member_up(now)
     m.announcing.check_now(now)
@@ -42,6 +43,7 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.breakers.forget(notice.peer)
     m.rules.member_down(notice.peer, notice.left, now)
     m.survivors.member_down(notice.peer, now)
+    m.departed.member_down(notice.peer, now)
     m.remembered.members_changed(now)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.discovery.member_down(now)
@@ -53,7 +55,7 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
 
 def metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
     """Re-evaluate what depends on a member's metadata."""
-    m.rules.members_changed(now)
+    m.rules.members_changed(now, notice.peer)
     m.overlay.metadata_changed()
     m.serving.limits_changed(notice.peer, now)
     m.announcing.check_now(now)
@@ -67,7 +69,7 @@ def access_changed(m: Machines, peer: PeerId, now: float) -> Out:
     """Check whether a member has gained or lost access to the bucket, which changes what survives."""
     out = m.bucket.member_changed(peer, now)
     if out is not None:
-        m.survivors.members_changed(now)
+        m.survivors.check_all(now)
     return out or []
 
 
@@ -119,7 +121,7 @@ def link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) -> 
     m.relaying.link_broken(peer)
     m.batches.link_broken(peer)
     m.announcing.check_now(now)
-    m.survivors.members_changed(now)  # A link that was silently dead made its artifacts look lost.
+    m.survivors.member_changed(peer, now)  # A link that was silently dead made its artifacts look lost.
     out += m.transfer.link_broken(peer, now, replaced)
     out += m.anti_entropy.link_broken(peer, now)
     return out

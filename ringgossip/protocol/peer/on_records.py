@@ -1,6 +1,6 @@
 """Reactions to records: from other peers, from our own publications, and when an artifact ends."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Unlisted
@@ -33,6 +33,7 @@ from ringgossip.protocol.core import (
     RankChanged,
     Send,
     Source,
+    SurvivorChanged,
     Tell,
     WantChanged,
 )
@@ -212,6 +213,7 @@ def _listed(m: Machines, record: Record, before: Record | None, sender: PeerId |
         gone = b"" if before is None or m.dialing.linked(sender) else entry_of(before)
         m.replica_map.note(Holding(entry_of(record), gone), sender)
     m.survivors.admitted(record, now)
+    m.rules.copies_changed(record)
     out += m.ranking.changed(record, now)
     conflict = m.catalog.conflict(record.kind, record.name)
     if conflict is not None and record in conflict and conflict[0].root != conflict[1].root:
@@ -282,6 +284,12 @@ def rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
     return out
 
 
+def survivor_changed(m: Machines, change: SurvivorChanged, now: float) -> Out:
+    """Handle an artifact that was lost or found."""
+    m.rules.copies_changed(change.record)
+    return []
+
+
 def ended(m: Machines, record: Record, now: float) -> Out:
     """Handle an artifact that is no longer listed: cancel its requests, repairs and downloads.
 
@@ -294,6 +302,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     m.archiving.consider(record, now)
     m.shared_storage.forget(key)
     m.rules.forget(key)
+    m.rules.copies_changed(m.catalog.in_memory(key.hash) or record)
     m.repair.gone(key)
     m.survivors.ended(key)
     out = m.flags.forget(key) + m.trash.superseded(m.catalog.in_memory(key.hash) or record, None)
@@ -305,6 +314,16 @@ def expired(m: Machines, notice: Expired, now: float) -> Out:
     """Handle a record whose lifetime has just ended."""
     record = notice.record
     return [Tell(_expiry_event(m, record)), *ended(m, record, now)]
+
+
+def archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:
+    """Drop what is kept about the records that the driver has archived; None: its write failed."""
+    m.archiving.stored(records, now)
+    for key in (record.key for record in records or ()):
+        if m.catalog.in_memory(key.hash) is None:
+            m.authorship.archived(key)
+            m.retention_rules.archived(key)
+            m.series.archived(key)
 
 
 # --- our own records ------------------------------------------------------------------------------

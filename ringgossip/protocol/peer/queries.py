@@ -92,6 +92,7 @@ class Queries(MemberQueries):
         # The catalog: the newest record of each artifact.
         self.record = m.catalog.get
         self.records = m.catalog.records  # without the archived ones
+        self.authored = m.catalog.authored  # likewise
         self.with_archived = m.catalog.with_archived
         self.listed = m.catalog.listed
         self.signed_by = m.catalog.signed_by
@@ -216,6 +217,14 @@ class Queries(MemberQueries):
     def catalog_root(self) -> bytes:
         """Return the digest of the sets that every catalog has; `set_root` gives the others."""
         return self._m.catalog.root
+
+    def concerned_by_retiring(self, name: str) -> list[ArtifactKey] | None:
+        """Return the artifacts of a node or token; None if its retirement may bring back those of others."""
+        catalog = self._m.catalog
+        nodes = catalog.nodes_of(name)
+        if catalog.may_hide_others(set(nodes)):
+            return None
+        return [record.key for node in nodes for record in catalog.authored(node).values()]
 
     def token_end(self, token: str) -> int:
         """Return the end that is in force for a token's nodes; 0 if no node is known to have used it."""

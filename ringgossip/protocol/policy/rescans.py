@@ -1,54 +1,86 @@
-"""Go through all records again, in small batches, once membership has settled after a change."""
+"""Judge records again, in small batches, once membership has settled after a change.
 
-from collections.abc import Iterator
-from itertools import islice
+A change of this node's own settings or disk may affect any record. A change of another member affects only:
 
+- the artifacts that it has published or holds;
+- the *unplaced* ones, which we lack and which have too few replicas. That member may have been chosen to
+  fetch one, and we may be the next in line.
+
+So a rented machine that comes and goes costs what it holds, however large the catalog is.
+"""
+
+from collections.abc import Callable, Iterable
+
+from ringgossip._base.passes import Worklist
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
+from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.settings import ReplicaSettings
 
 
 class Rescans:
-    """Schedules the passes over the catalog."""
+    """Collects the records to judge, and hands them out in batches."""
 
-    def __init__(self, catalog: Catalog, timing: ReplicaSettings, now: float) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        timing: ReplicaSettings,
+        now: float,
+        *,
+        keys_of: Callable[[PeerId], Iterable[bytes]],
+        is_unplaced: Callable[[Record], bool],
+    ) -> None:
+        """`keys_of` returns the key hashes of the artifacts that a member has published or holds."""
         self.settled_at = now + timing.first_choice  # From then on, membership counts as stable.
         self.due = self.settled_at  # of the next batch
-        self.count = 0  # of the passes that have begun
         self._catalog = catalog
         self._timing = timing
-        self._unsettled_since = now
-        self._scan: Iterator[Record] | None = None
-        self._position = 0  # records scanned since the last complete scan
+        self._keys_of = keys_of
+        self._is_unplaced = is_unplaced
+        self._unsettled_since: float | None = now
+        self._changed: dict[PeerId | None, None] = {None: None}  # members; None stands for all records
+        self._unplaced: dict[bytes, None] = {}
+        self._ahead = Worklist[bytes]()
 
-    def members_changed(self, now: float) -> None:
-        """Begin again after the settle time. Further changes postpone that up to five times as long."""
-        if self.due == NEVER or self._scan is not None:
+    def members_changed(self, now: float, peer: PeerId | None = None) -> None:
+        """Like `request`, after the settle time. Further changes postpone that up to five times as long."""
+        if self._unsettled_since is None:
             self._unsettled_since = now
-        self._scan = None
         latest = self._unsettled_since + 5 * self._timing.settle
         self.settled_at = max(self.settled_at, min(now + self._timing.settle, latest))
-        self.due = self.settled_at
+        self.request(now, peer)
 
-    def request(self, now: float) -> None:
-        """Begin again as soon as membership has settled."""
-        self._scan, self.due = None, max(now, self.settled_at)
+    def request(self, now: float, peer: PeerId | None = None) -> None:
+        """Judge the records that concern a member, or else all, as soon as membership has settled."""
+        self._changed[peer] = None
+        self.due = max(now, self.settled_at)
+
+    def add(self, record: Record, now: float) -> None:
+        """Like `request`, for one artifact."""
+        self._ahead.add(record.key.hash)
+        self.due = min(self.due, max(now, self.settled_at))
+
+    def copies_changed(self, newest: Record) -> None:
+        """Note whether an artifact is unplaced, after a change of its record or its holders."""
+        if self._is_unplaced(newest):
+            self._unplaced[newest.key.hash] = None
+        else:
+            self._unplaced.pop(newest.key.hash, None)
 
     def take_batch(self, now: float) -> list[Record]:
         """Return the records whose turn has come; none if no batch is due."""
         if now < self.due:
             return []
-        if self._scan is None:
-            self.count += 1
-            records = list(self._catalog.records())
-            # Resume where the last scan stopped, so that frequent membership changes starve no record.
-            start = self._position % max(1, len(records))
-            self._scan = iter(records[start:] + records[:start])
-        batch = list(islice(self._scan, self._timing.scan_batch))
-        if len(batch) < self._timing.scan_batch:
-            self._scan, self.due, self._position = None, NEVER, 0
-        else:
-            self.due = now + self._timing.scan_pause
-            self._position += len(batch)
+        changed, self._changed, self._unsettled_since = self._changed, {}, None
+        if None in changed:
+            self._ahead.extend(self._catalog.key_hashes())
+        elif changed:
+            self._ahead.extend(self._unplaced)
+            for peer in filter(None, changed):
+                self._ahead.extend(self._keys_of(peer))
+        batch = list(filter(None, map(self._catalog.in_memory, self._ahead.take(self._timing.scan_batch))))
+        for record in batch:
+            self.copies_changed(record)
+        self.due = now + self._timing.scan_pause if self._ahead else NEVER
         return batch

@@ -28,7 +28,7 @@ from ringgossip.filters import with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Tell, WantChanged
+from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Rescanned, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
     DRAINED,
     JOINED,
@@ -108,6 +108,8 @@ class Rules:
         is_needed: Callable[[Record], bool] = lambda record: False,
         incumbents: Callable[[Record], Incumbents] = lambda record: (),
         awaited: Callable[[Record], Sequence[PeerId]] = lambda record: (),
+        keys_of: Callable[[PeerId], Iterable[bytes]] = lambda peer: (),
+        is_unplaced: Callable[[Record], bool] = lambda record: True,
         may_volunteer: Callable[[Record], Verdict] = lambda record: YES,
         has_room: Callable[[Record], Verdict] = lambda record: YES,
         choose: Choose | None = None,
@@ -128,6 +130,7 @@ class Rules:
         self._alive = alive
         self._held_sequence = held_sequence
         self._visible = visible
+        self._current = current
         self._is_downloading = is_downloading  # or waiting to
         self._is_unreadable = is_unreadable
         # Not persisted: a user who raises the limits and restarts the peer expects it to receive again.
@@ -163,7 +166,7 @@ class Rules:
         self.is_drained = False  # the same, unless that drain is only a stop
         self.overdue_until = 0.0  # Unix seconds by our unconfirmed clock, or 0; see `replicas/expiry.py`
         self.ranking = Ranking(catalog, current)
-        self._rescans = Rescans(catalog, timing, now)
+        self._rescans = Rescans(catalog, timing, now, keys_of=keys_of, is_unplaced=is_unplaced)
         spreading = Spreading(self, members=members, member=member, alive=alive, rng=rng, choose=choose)
 
         # What one part does alone.
@@ -182,6 +185,8 @@ class Rules:
         self.refusal_heard = spreading.refusal_heard
         self.partners = spreading.partners
         self.rescan = self._rescans.request
+        self.reconsider = self._rescans.add
+        self.copies_changed = self._rescans.copies_changed
 
     # --- this node --------------------------------------------------------------------------------
 
@@ -296,7 +301,7 @@ class Rules:
     def member_up(self, peer: PeerId, now: float) -> None:
         """Handle a member coming up. A return within the grace period changes no placement."""
         if self._gone.pop(peer, None) is None:
-            self.members_changed(now)
+            self.members_changed(now, peer)
 
     def member_down(self, peer: PeerId, left: bool, now: float) -> None:
         """Handle a member going down. One that left cleanly gets a grace period only if it wants games.
@@ -307,22 +312,20 @@ class Rules:
         is_consumer = member is not None and not member.ephemeral and wants_some(member, "games")
         if left and not is_consumer:
             self.weights.gone(peer)
-            self.members_changed(now)
+            self.members_changed(now, peer)
         else:
             self._gone[peer] = now + self._timing.grace
 
-    def members_changed(self, now: float) -> None:
-        """Invalidate caches, and schedule a catalog rescan for when membership has settled."""
+    def members_changed(self, now: float, peer: PeerId | None = None) -> None:
+        """Invalidate caches, and schedule a rescan of what concerns `peer`, or else of the whole catalog."""
         self._members.changed()
         self._census.clear()
         self._alone.clear()
         self.weights.metas_changed()
-        self._rescans.members_changed(now)
-
-    @property
-    def rescans(self) -> int:
-        """How many rescans have begun. Each follows a change that may affect the holders of any artifact."""
-        return self._rescans.count
+        member = None if peer is None else self.candidate(peer)
+        # The nodes of a storage group divide all downloads among themselves.
+        shares_disk = member is not None and member.place == self.myself().place
+        self._rescans.members_changed(now, None if shares_disk else peer)
 
     def census(self, kind: str) -> Census:
         """Return the census for this kind or catalog set."""
@@ -532,9 +535,10 @@ class Rules:
         """Return whether to pull now. A node chosen by hash waits until membership has settled."""
         verdict = self.wanting(record)
         chosen = ("holder",) if self.storage_group is None else ("holder", "role")
-        return bool(verdict) and (
-            now >= self._rescans.settled_at or getattr(verdict, "why", "") not in chosen
-        )
+        if now < self._rescans.settled_at and getattr(verdict, "why", "") in chosen:
+            self.reconsider(record, now)
+            return False
+        return bool(verdict)
 
     def lane(self, record: Record, missing: int | None = None) -> Lane:
         """Return a download's lane. Until its manifest shows the `missing` bytes, they are estimated."""
@@ -596,10 +600,11 @@ class Rules:
         for peer in expired:
             del self._gone[peer]
             self.weights.gone(peer)
-        if expired:
-            self.members_changed(now)
+            self.members_changed(now, peer)
         out = Out()
         for record in self._rescans.take_batch(now):
+            if self._visible(record.key) is not None:
+                out.append(Rescanned(record))
             if self._needs_no_decision(record):
                 continue
             verdict = self.wanting(record)
@@ -614,6 +619,8 @@ class Rules:
         """
         if self._is_downloading(record.key):
             return False
+        if self._current(record) is None:
+            return True  # It is lost. `survivors.py` has it downloaded when a holder returns.
         visible = self._visible(record.key)
         if not self.is_backup_copy(record):
             return visible == record

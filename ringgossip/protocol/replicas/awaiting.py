@@ -24,6 +24,10 @@ Waiting only delays the choice of a new holder. Receipts, drains and removals ne
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
+from heapq import nlargest
+from itertools import islice
+from operator import attrgetter
 from typing import Final
 
 from ringgossip._base.passes import Survey
@@ -36,11 +40,12 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.membership.node_metadata import AWAITS, DRAINED
+from ringgossip.protocol.replicas.replica_map import key_hash_of
 from ringgossip.wire.messages import ABSENT_KEY_BYTES, MAX_ABSENT_KEYS, AbsentHolder
 
 # Beyond these limits reports are ignored, which at worst costs a needless copy.
 _MAX_CHARGE: Final = 50_000  # keys from one sender
-_MIN_CHARGE: Final = 800  # for a report with any news, because it causes a pass over the catalog
+_MIN_CHARGE: Final = 800  # for a report with any news, because it causes a rescan
 # One token admits many senders, so token nodes are also heard only up to these totals.
 _MAX_REPORTED_MEMBERS: Final = 256
 _MAX_REPORTED_KEYS: Final = 200_000
@@ -59,6 +64,7 @@ class _Absence:
     # The `_short_key` of each artifact that the absent member holds, according to other members.
     reported: set[bytes] = field(default_factory=set)
     charges: Counter[PeerId] = field(default_factory=Counter)  # by sender, toward `_MAX_CHARGE`
+    report: Survey[list[bytes]] = field(default_factory=Survey)  # caches `_keys_in_common` for new links
 
 
 class Awaiting:
@@ -157,13 +163,14 @@ class Awaiting:
         )
         if not count:
             return []
-        artifacts = count_text(count, "artifact")
+        artifacts = "at least " * (count >= MAX_ABSENT_KEYS) + count_text(count, "artifact")
         text = f"the repair of {artifacts} waits for {self._names_and_times(peers, now)}"
         return [problem("holders_awaited", text, "to copy them sooner, lower `repair_after_seconds`")]
 
     def _count_delayed(self) -> tuple[int, list[PeerId]]:
         """Return how many of our copies await another holder, and those holders."""
-        missed = [awaited for awaited in map(self._missed, self._context.versions.all_visible()) if awaited]
+        common = dict.fromkeys(record for peer in self._absences for record in self._in_common(peer))
+        missed = [awaited for awaited in map(self._missed, common) if awaited]
         return len(missed), list(dict.fromkeys(peer for awaited in missed for peer in awaited))
 
     def _missed(self, record: Record) -> list[PeerId]:
@@ -199,6 +206,12 @@ class Awaiting:
         """End an absence; return whether there was one."""
         return self._absences.pop(peer, None) is not None
 
+    def credentials_ended(self, now: float) -> None:
+        """Have the awaited holders replaced that a revocation keeps from returning."""
+        for peer in self._absences:
+            if not self._may_return(peer):
+                self._rules.rescan(now, peer)
+
     def admitted(self, record: Record, before: Record | None, now: float) -> None:
         """Note that the catalog has replaced `before` by `record`, to track how far copies may lag."""
         if before is not None and KINDS[record.kind].live:
@@ -217,8 +230,15 @@ class Awaiting:
             return []
         out: Out = []
         for peer in absent:
-            if keys := self._keys_in_common(peer):
-                report = AbsentHolder(peer, int(now - self._absences[peer].since), b"".join(keys))
+            absence = self._absences[peer]
+            keys = absence.report.get(
+                partial(self._keys_in_common, peer),
+                count=self._context.inventory.count(),
+                now=now,
+                situation=len(absence.reported),
+            )
+            if keys:
+                report = AbsentHolder(peer, int(now - absence.since), b"".join(keys))
                 out += [Send(recipient, report, LINK) for recipient in able]
         return out
 
@@ -227,16 +247,30 @@ class Awaiting:
 
         An artifact is left out if so many nodes want it anyway that repair would choose no extra holder.
         """
-        reported, rules = self._absences[peer].reported, self._rules
-        common = [
-            record
-            for record in self._context.versions.all_visible()
-            if self._replica_map.has_any_version(peer, record.key.hash)
-            or _short_key(record.key.hash) in reported
-            if rules.census_of(record).may_need_backups()
-        ]
-        common.sort(key=lambda record: -record.size)
-        return [_short_key(record.key.hash) for record in common[:MAX_ABSENT_KEYS]]
+        common = (record for record in self._in_common(peer) if self._may_need_backups(record))
+        return [_short_key(record.key.hash) for record in islice(common, MAX_ABSENT_KEYS)]
+
+    def _may_need_backups(self, record: Record) -> bool:
+        return self._rules.census_of(record).may_need_backups()
+
+    def _in_common(self, peer: PeerId) -> list[Record]:
+        """Return our copies of the artifacts that an absent member holds too, largest first.
+
+        Of each kind there are at most `MAX_ABSENT_KEYS`, which bounds the work of the callers.
+        """
+        catalog, versions = self._context.catalog, self._context.versions
+        keys = dict.fromkeys(map(key_hash_of, self._replica_map.held_by(peer)))
+        if reported := self._absences[peer].reported:
+            keys |= dict.fromkeys(key for key in catalog.key_hashes() if key[:ABSENT_KEY_BYTES] in reported)
+        by_kind: dict[str, list[Record]] = {}
+        for newest in filter(None, map(catalog.in_memory, keys)):
+            if (held := versions.visible(newest.key)) is not None:
+                by_kind.setdefault(held.kind, []).append(held)
+        size = attrgetter("size")
+        largest = (
+            record for of_kind in by_kind.values() for record in nlargest(MAX_ABSENT_KEYS, of_kind, size)
+        )
+        return sorted(largest, key=size, reverse=True)
 
     def reported(self, report: AbsentHolder, sender: PeerId, now: float) -> Out:
         """Record another holder's report of an absence, unless we already know that member's holdings."""
@@ -253,7 +287,7 @@ class Awaiting:
             self._absences[peer] = absence
             absence.reported |= news
             absence.charges[sender] += max(len(news), _MIN_CHARGE)
-            self._rules.rescan(now)
+            self._rules.rescan(now, peer)
         return []
 
     def _is_full(self, peer: PeerId, sender: PeerId) -> bool:
@@ -273,7 +307,7 @@ class Awaiting:
         self._lag.wake(now)
         for peer in [peer for peer in self._absences if now >= self._until(peer)]:
             del self._absences[peer]
-            self._rules.rescan(now)
+            self._rules.rescan(now, peer)
         return []
 
     def next_wakeup(self) -> float:

@@ -155,7 +155,7 @@ class Backups:
                 continue
             if (newest := context.catalog.get(key)) is not None and self.is_needless(newest):
                 self._rules.forget(key)  # Drop the request, which came from another node's repair or stop.
-                self._rules.rescan(now)
+                self._rules.reconsider(newest, now)
 
     def removed(self, removal: RemoveCopy, now: float) -> None:
         """Handle the removal of a visible version: if it was a surplus, start its `_COOLDOWN`."""

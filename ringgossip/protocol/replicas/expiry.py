@@ -22,6 +22,7 @@ Terms:
 from collections.abc import Callable
 from typing import Final
 
+from ringgossip._base.passes import rest_after
 from ringgossip._base.text import names_text
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
@@ -40,7 +41,7 @@ from ringgossip.protocol.timers import Deadlines
 _SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many expired replicas
 _RESWEEP: Final = 5.0  # seconds until a copy that a peer was downloading is tried again
 _OVERDUE: Final = 10.0  # seconds after which an expiry that waits for the clock is reported
-_BATCH: Final = 200  # replicas removed per sweep
+_BATCH: Final = 200  # replicas removed per sweep, and expiries reported at once
 _ENDS_UNNOTICED: Final = Claim.PULLED | Claim.EARLIER_ARRIVING  # No input reports their end, so we poll.
 
 
@@ -70,6 +71,9 @@ class Expiry:
         self._sweep_at = NEVER
         self._sweep_after_exchange = True
         self._kept: list[Record] = []  # the expired checkpoints that the last sweep left
+        self._versions = context.versions
+        self._to_sweep: dict[ArtifactKey, None] = {}  # expired artifacts of which we may still hold a copy
+        self._search_at = -NEVER  # when a sweep may next look for others among all our copies
 
     def restore(self, flags: flag_rows.FlagRows) -> None:
         """Restore the persisted horizon. Call this after the catalog has loaded its records."""
@@ -101,7 +105,10 @@ class Expiry:
         A slow node keeps the expired `step-100` while it has no later one. When `step-200` arrives, it can
         go.
         """
-        if (self._kept and record.series) or self._is_expired(record.key):
+        is_expired = self._is_expired(record.key)
+        if is_expired:
+            self._to_sweep[record.key] = None
+        if is_expired or (self._kept and record.series):
             is_of_a_save = record.withdrawn and record.life.partners  # Its files end in one message.
             self._sweep_at = min(self._sweep_at, now + (_SWEEP_DELAY / 10 if is_of_a_save else _SWEEP_DELAY))
 
@@ -135,13 +142,13 @@ class Expiry:
             self._schedule_all()
             self._rules.members_changed(now)
         catalog.expired_until = max(catalog.expired_until, int(wall))
-        while (name := self._deadlines.pop_due(catalog.expired_until)) is not None:
+        while len(out) < _BATCH and (name := self._deadlines.pop_due(catalog.expired_until)) is not None:
             assert isinstance(name[1], bytes)
             record = catalog.with_key_hash(name[1])
             if record is not None:
                 out += [*self._persist(record.expires_at), Expired(record)]
         # Wake 10 ms late, so that rounding cannot wake us just before the expiry time.
-        self._advance_at = now + self._deadlines.next() - wall + 0.01
+        self._advance_at = now + max(0.0, self._deadlines.next() - wall) + 0.01
         return out
 
     def _presume(self, until: float, now: float) -> None:
@@ -226,9 +233,8 @@ class Expiry:
         removals: list[RemoveCopy] = []
         blocking = Claim.NONE
         self._kept = []
-        expired = [record for record in self._inventory.versions() if self._is_expired(record.key)]
         # Oldest first: removing the visible version first would make its predecessor the only one.
-        for record in sorted(expired, key=lambda record: record.sequence):
+        for record in sorted(self._expired_copies(now), key=lambda record: record.sequence):
             removal = RemoveCopy(record, Cause.EXPIRED, "it has expired")
             obstacle = self._guard.obstacle(removal, now)
             if obstacle is None:
@@ -241,6 +247,17 @@ class Expiry:
                 break
         self._sweep_at = now + self._until_next_sweep(len(removals), blocking)
         return removals[:_BATCH]
+
+    def _expired_copies(self, now: float) -> list[Record]:
+        """Return our copies of expired artifacts. Among many, visit only what `check` has noted."""
+        if now >= self._search_at:
+            self._search_at = now + rest_after(self._inventory.count())
+            held = self._inventory.versions()
+        else:
+            held = [record for key in self._to_sweep for record in self._versions.claims(key)]
+        expired = [record for record in held if self._is_expired(record.key)]
+        self._to_sweep = dict.fromkeys(record.key for record in expired)
+        return expired
 
     def _until_next_sweep(self, removable: int, blocking: Claim) -> float:
         """Return the seconds until the next sweep; `NEVER` if it can wait for an input.

@@ -245,6 +245,22 @@ class Placement:
             held[self._me] = ours
         return tuple(held.items())
 
+    def keys_of(self, peer: PeerId) -> list[bytes]:
+        """Return the key hashes of the artifacts that a member has published or holds."""
+        certificate = self._catalog.certificate(peer)
+        authored = () if certificate is None else self._catalog.authored(certificate.name)
+        return [*authored, *map(key_hash_of, self._replica_map.held_by(peer))]
+
+    def is_unplaced(self, newest: Record) -> bool:
+        """Return whether we lack a listed version that has fewer replicas than `copies`, and is not lost."""
+        current = self.current(newest)
+        if current is None or self.held_sequence(newest.key) >= current.sequence:
+            return False
+        if self._catalog.unlisted(newest):
+            return False
+        holders = self.staying(peer for peer in self._replica_map.confirmed(current) if peer != newest.signer)
+        return len({holder.place for holder in holders}) < self._rules.settings.copies_of(newest.kind)
+
     def held_sequence(self, key: ArtifactKey) -> int:
         """Return the sequence of the newest version held here; 0 if there is none."""
         held = self._versions.visible(key)

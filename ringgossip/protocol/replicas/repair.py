@@ -104,11 +104,9 @@ class Repair:
         # artifact is an item, and only those with the fewest copies matter.
         self._by_copies: dict[tuple[str, int], dict[ArtifactKey, _Item]] = {}
         self._held_count = context.inventory.count
-        # `Rules.rescans` at the last full cycle. That counter rises when the chosen holders may have changed.
-        self._rescans = -1
         self._covered: list[Record] | None = None  # the versions that this cycle scans; None for all
         self._uncovered: list[Record] = []  # the versions that later cycles will scan, `_SLICE` at a time
-        self._dropped: dict[ArtifactKey, None] = {}  # artifacts that lost a copy since this cycle began
+        self._changed: dict[ArtifactKey, None] = {}  # those whose holders changed since this cycle began
         # With very many items, these two cache the results of `shortage` and `longest_shortage` for a while.
         self._worst = Survey[tuple[list[_Item], float]]()
         self._overdue = Survey[float]()
@@ -153,9 +151,9 @@ class Repair:
         if (item := self._items.pop(key, None)) is not None:
             del self._by_copies[key.kind, item.copies][key]
 
-    def copy_dropped(self, key: ArtifactKey) -> None:
-        """Have the next cycle count an artifact, because a holder has given up one of its versions."""
-        self._dropped[key] = None
+    def holders_changed(self, key: ArtifactKey) -> None:
+        """Have the next cycle count an artifact, because a holder has dropped it, or has come or gone."""
+        self._changed[key] = None
 
     def _recount(self, record: Record, now: float) -> _Item | None:
         """Count the copies of a version, and start, update or stop tracking it as under-replicated.
@@ -244,16 +242,15 @@ class Repair:
     def _select_for_cycle(self) -> list[Record] | None:
         """Select the versions that the next cycle scans; return None for all.
 
-        A cycle scans all if we hold few, or if the members have changed. Otherwise, to stay cheap, it scans:
+        A cycle scans all if we hold few. Otherwise, to stay cheap, it scans:
 
         - the next `_SLICE` versions, so that each gets its turn;
         - those with no copy outside their author's zone, and some of the others that lack copies;
-        - those that a holder has dropped since the last cycle.
+        - those whose holders have changed since the last cycle.
         """
-        dropped, self._dropped = self._dropped, {}
-        holds_few = not rest_after(self._held_count())
-        if holds_few or self._rescans != self._rules.rescans:
-            self._rescans = self._rules.rescans
+        changed, self._changed = self._changed, {}
+        if not rest_after(self._held_count()):
+            self._uncovered = []
             return None
         self._uncovered = self._uncovered or self._versions.all_visible()
         records = [*self._uncovered[-_SLICE:], *self._confined_before]
@@ -264,7 +261,7 @@ class Repair:
                 # just had a new version.
                 items = (*islice(group.values(), _SLICE), *islice(reversed(group.values()), _SLICE // 4))
                 records += (item.record for item in items)
-        keys = dropped | dict.fromkeys(record.key for record in records)
+        keys = changed | dict.fromkeys(record.key for record in records)
         return list(filter(None, map(self._versions.visible, keys)))
 
     def _interval(self) -> float:

@@ -9,6 +9,9 @@ XOR of their hashes. A receiver compares it with its own account of B's announce
 requests B's full list only if they differ. The digest goes with each batch of announcements. It is also sent
 alone when a link opens and after 30 seconds of silence, then with backoff.
 
+A list of 500,000 entries has 36 MB. Queued at once, it would hold up all other messages on a slow link. So
+its receiver requests it page by page. Peers before 0.10.0 send and get it whole.
+
 An announcement comes from the holder itself, on an authenticated link, about a copy that is verified, fsynced
 and renamed into place. Receipts, which tell the user who has a copy, count only such copies (promise S6). An
 author enters the map merely by sending its record, but receipts do not count the author.
@@ -18,7 +21,7 @@ small object per version.
 """
 
 from collections.abc import Callable, Container, Iterable, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 from ringgossip._base.backoff import Backoff
@@ -33,6 +36,8 @@ from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, Hold
 
 ENTRY = 72
 PART = 1000  # entries in one message: 72 kB
+_PAGE = 2 * PART
+_INDEXED_SHARE = 16  # see `_Book.entries`
 _MAX_PEERS = 8192
 _MAX_VERSIONS = 2_000_000
 MAX_PER_PEER = 500_000  # per peer, so that one that invents holdings cannot fill the map
@@ -77,6 +82,10 @@ class _Book:
     was_complete: bool = False  # It has matched the peer's digest or full list at least once.
     # While a full list is arriving: the peer's earlier entries that no part has named yet. Otherwise None.
     unconfirmed: dict[bytes, None] | None = None
+    # Its entries, or None if it holds over one in `_INDEXED_SHARE` of many versions. A scan of all versions
+    # then finds them at a similar cost, and fifteen trainers need no table of 200,000 entries each.
+    entries: dict[bytes, None] | None = field(default_factory=dict)
+    to_list: list[bytes] = field(default_factory=list)  # the rest of the list that we are sending it
 
 
 class ReplicaMap:
@@ -97,6 +106,7 @@ class ReplicaMap:
         self._interval = interval
         self._books: dict[PeerId, _Book] = {}
         self._peers: list[PeerId] = []  # the peer that each bit position in a holder set stands for
+        self._free_slots: list[int] = []
         self._versions: dict[bytes, int] = {}  # version entry -> bit set of the peers that hold it
         self._by_key: dict[bytes, list[bytes]] = {}  # key hash -> that artifact's entries in `_versions`
         self._linked: dict[PeerId, float] = {}  # peer -> when to send the next digest
@@ -260,7 +270,7 @@ class ReplicaMap:
         self._due = None
         book = self._books.get(peer)
         if book is not None:
-            book.asked, book.unconfirmed = False, None
+            book.asked, book.unconfirmed, book.to_list = False, None, []
             book.asked_at = book.listed_at = -NEVER
 
     def _digest_for(self, peer: PeerId) -> Send:
@@ -305,16 +315,23 @@ class ReplicaMap:
             case HoldingsDigest():
                 # Check the limit here too: an author's records may have filled its book before we had a link.
                 return self._compare(message, sender, now) + self._overfull(sender), []
+            case HoldingsWanted(more=True):
+                return self._list_next(sender, _PAGE, is_first=False), []
             case HoldingsWanted():
                 book = self._book(sender)
                 if now < book.listed_at + 0.8 * LIST_PAUSE:
                     return [], []  # rate limit: a full list is expensive
                 book.listed_at = now
                 self._deferred.pop(sender, None)
-                return self.send_updates(now) + self._list_all(sender), []
+                book.to_list = list(self._own)
+                count = _PAGE if message.paged else len(self._own)
+                return self.send_updates(now) + self._list_next(sender, count, is_first=True), []
             case HoldingsList():
                 new = self._apply_list(self._book(sender), message)
-                return ([], []) if new is None else (self._overfull(sender), new)
+                if new is None:
+                    return [], []
+                out = [Send(sender, HoldingsWanted(paged=True, more=True), LINK)] if message.pauses else []
+                return out + self._overfull(sender), new
         return [], []
 
     def _apply_list(self, book: _Book, part: HoldingsList) -> list[bytes] | None:
@@ -354,25 +371,36 @@ class ReplicaMap:
         book = self._book(sender)
         agrees = book.count == message.count and book.xor == int.from_bytes(message.xor, "big")
         book.was_complete |= agrees
-        if agrees or now < book.asked_at + LIST_PAUSE:
+        is_arriving = book.unconfirmed is not None
+        if agrees or is_arriving or now < book.asked_at + LIST_PAUSE:
             return []
         book.asked, book.asked_at = True, now
-        return [Send(sender, HoldingsWanted(), LINK)]
+        return [Send(sender, HoldingsWanted(paged=True), LINK)]
 
     def note(self, message: Holding, holder: PeerId) -> list[bytes]:
         """Apply a holder's announcement; return the entries that are new for that holder."""
         book = self._book(holder)
         added = [entry for entry in entries_of(message.added) if self._add(book, entry)]
+        if book.unconfirmed:  # The list that is arriving may have been made before these.
+            for entry in entries_of(message.added):
+                book.unconfirmed.pop(entry, None)
         for entry in entries_of(message.dropped):
             self._drop(book, entry)
         return added
 
-    def _list_all(self, peer: PeerId) -> Out:
-        parts = parts_of(list(self._own)) or [[]]
-        return [
-            Send(peer, HoldingsList(place == 0, place == len(parts) - 1, b"".join(part)), LINK)
-            for place, part in enumerate(parts)
-        ]
+    def _list_next(self, peer: PeerId, count: int, *, is_first: bool) -> Out:
+        """Send the next `count` entries of our list, without those that we have dropped since it began."""
+        rest = self._book(peer).to_list
+        if not (rest or is_first):
+            return []
+        parts = parts_of([entry for entry in rest[:count] if entry in self._own]) or [[]]
+        del rest[:count]
+        out: Out = []
+        for part in parts:
+            ends_page = part is parts[-1]
+            first, last = is_first and part is parts[0], ends_page and not rest
+            out.append(Send(peer, HoldingsList(first, last, b"".join(part), ends_page and not last), LINK))
+        return out
 
     # --- per-peer holdings ------------------------------------------------------------------------
 
@@ -384,7 +412,9 @@ class ReplicaMap:
                 oldest = next(other for other in self._books if other not in self._linked)
                 evicted = self._books.pop(oldest)
                 self._empty(evicted)
-                book = _Book(evicted.slot)
+                self._free_slots.append(evicted.slot)
+            if self._free_slots:
+                book = _Book(self._free_slots.pop())
                 self._peers[book.slot] = peer
             else:
                 book = _Book(len(self._peers))
@@ -409,7 +439,14 @@ class ReplicaMap:
         self._versions[entry] = holders | bit
         book.count += 1
         book.xor ^= fingerprint(entry)
+        if book.entries is not None:
+            book.entries[entry] = None
+            if self._is_large(book):
+                book.entries = None
         return True
+
+    def _is_large(self, book: _Book) -> bool:
+        return book.count > PART and book.count * _INDEXED_SHARE > len(self._versions)
 
     def _drop(self, book: _Book, entry: bytes) -> None:
         """Record that a peer no longer holds a version, and queue the entry for `take_dropped`.
@@ -427,6 +464,8 @@ class ReplicaMap:
         book.count -= 1
         book.xor ^= fingerprint(entry)
         self._dropped.append(entry)
+        if book.entries is not None:
+            del book.entries[entry]
         if holders != bit:
             self._versions[entry] = holders & ~bit
             return
@@ -437,8 +476,33 @@ class ReplicaMap:
             del self._by_key[key_hash_of(entry)]
 
     def _entries_in(self, book: _Book) -> list[bytes]:
+        if book.entries is not None:
+            return list(book.entries)
         bit = 1 << book.slot
-        return [entry for entry, holders in self._versions.items() if holders & bit]
+        entries = [entry for entry, holders in self._versions.items() if holders & bit]
+        if not self._is_large(book):
+            book.entries = dict.fromkeys(entries)
+        return entries
+
+    def held_by(self, peer: PeerId) -> list[bytes]:
+        """Return all entries of a peer."""
+        return self._entries_in(self._books[peer]) if peer in self._books else []
+
+    def forget(self, peer: PeerId, entries: Iterable[bytes]) -> bool:
+        """Remove these entries of a peer that is gone; return whether that has left nothing of it.
+
+        Its copies have long ceased to count, so `take_dropped` does not report them.
+        """
+        if (book := self._books.get(peer)) is None:
+            return True
+        book.was_complete, unreported = False, len(self._dropped)
+        for entry in entries:
+            self._drop(book, entry)
+        del self._dropped[unreported:]
+        if book.count > book.left_out:
+            return False
+        self._free_slots.append(self._books.pop(peer).slot)
+        return True
 
     def _empty(self, book: _Book) -> list[bytes]:
         """Drop all of a peer's entries, and return them."""
@@ -453,13 +517,9 @@ class ReplicaMap:
         dropped, self._dropped = self._dropped, []
         return dropped
 
-    def booked(self, peer: PeerId, keys: Container[bytes]) -> list[bytes]:
-        """Return a peer's entries for the artifacts with these key hashes. Scans every version."""
-        book = self._books.get(peer)
-        bit = 0 if book is None else 1 << book.slot
-        return [
-            entry for entry, holders in self._versions.items() if holders & bit and key_hash_of(entry) in keys
-        ]
+    def booked(self, peer: PeerId, selects: Callable[[bytes], bool]) -> list[bytes]:
+        """Return a peer's entries for the artifacts whose key hashes `selects` accepts."""
+        return [entry for entry in self.held_by(peer) if selects(key_hash_of(entry))]
 
     def counted(self, keys: Set[bytes]) -> list[PeerId]:
         """Return the peers that hold any version of the artifacts with these key hashes."""

@@ -13,13 +13,13 @@ The result is `Placement.fallbacks`. It maps an artifact to its fallback, or to 
 artifact whose newest version is current is absent from it.
 
 That table is derived from the replica map and the member list, so nothing is stored or sent. It is recomputed
-for one artifact when its copies change, and for all, in batches, when members change. An idle cluster causes
-no work, however many artifacts are lost.
+for one artifact when its copies change, and in batches for those of a member that comes or goes. An idle
+cluster causes no work, however many artifacts are lost.
 """
 
-from collections.abc import Iterator
 from itertools import islice, takewhile
 
+from ringgossip._base.passes import Worklist
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
@@ -28,7 +28,7 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, Out, Tell, WantChanged
+from ringgossip.protocol.core import NEVER, Out, SurvivorChanged, Tell, WantChanged
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.history import History
@@ -98,7 +98,11 @@ class Survivors:
         # Key hashes of the artifacts that we have seen with a holder or a living author. Only their loss is
         # reported, so that a node that has just joined does not log the cluster's past losses.
         self._seen: set[bytes] = set()
-        self._scan: Iterator[Record] | None = None
+        self._ahead = Worklist[bytes]()  # the key hashes that the running scan has yet to visit
+        self._changed: dict[PeerId | None, None] = {}  # the members of the next scan; None: all records
+        # Key hashes of the listed rollbacks. A member may hold their content under another author's name.
+        self._rollbacks: dict[bytes, None] = {}
+        self._awaits_members = False  # Decisions were left out, because we had not joined yet.
         self._scan_at = self._rescan_at = NEVER  # when to continue the running scan, and to begin a new one
         self._decide_at = -NEVER
         self._gone_at: dict[PeerId, float] = {}  # members that left or died in the last hour
@@ -121,16 +125,25 @@ class Survivors:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def members_changed(self, now: float) -> None:
-        """Schedule a scan because a member joined or departed, or a link opened or broke."""
+    def member_changed(self, peer: PeerId, now: float) -> None:
+        """Schedule a scan of a member's artifacts: it joined or departed, or its link opened or broke."""
+        self._schedule(None if self._awaits_members else peer, now)
+
+    def check_all(self, now: float) -> None:
+        """Schedule a scan of the whole catalog."""
+        self._schedule(None, now)
+
+    def _schedule(self, peer: PeerId | None, now: float) -> None:
+        self._awaits_members = False
         if len(self._catalog):
+            self._changed[peer] = None
             self._rescan_at = min(self._rescan_at, now + _SCAN_DELAY)
 
     def member_down(self, peer: PeerId, now: float) -> None:
         """Handle a member that left or was declared dead."""
         self._gone_at = {one: at for one, at in self._gone_at.items() if now < at + FORGET_EPHEMERAL}
         self._gone_at[peer] = now
-        self.members_changed(now)
+        self.member_changed(peer, now)
 
     def admitted(self, record: Record, now: float) -> None:
         """Handle a new listed record: discard any decision about the version before it."""
@@ -143,6 +156,7 @@ class Survivors:
         """Forget an artifact that is no longer listed."""
         self._reset(key)
         self._seen.discard(key.hash)
+        self._rollbacks.pop(key.hash, None)
 
     def _reset(self, key: ArtifactKey) -> None:
         self._fallbacks.pop(key, None)
@@ -203,6 +217,8 @@ class Survivors:
 
     def _suspect(self, record: Record, now: float) -> None:
         """Start the grace period of a version, unless a living member or the bucket has it."""
+        if is_rollback(record):
+            self._rollbacks[record.key.hash] = None
         if self._is_held(record):
             self._seen.add(record.key.hash)
         else:
@@ -223,12 +239,11 @@ class Survivors:
         if self._is_held(newest):
             self._seen.add(key.hash)
             self._reset(key)
-            return (
-                [] if before == newest else self._rules.ranking.changed(newest, now) + self._want(newest, now)
-            )
+            return [] if before == newest else self._announce(newest, now) + self._want(newest, now)
         in_bucket = self._placement.bucket.is_source_of(key)
         is_joining = self._membership.seeds() and len(self._membership.members()) == 1
         if is_joining and not in_bucket:
+            self._awaits_members = True
             return []  # We have not joined yet, so we know nothing about holders.
         out: Out = []
         fallback = None
@@ -250,12 +265,16 @@ class Survivors:
         if fallback == before:
             return out
         self._fallbacks[key] = fallback
-        out += self._rules.ranking.changed(newest, now)
+        out += self._announce(newest, now)
         # If `optimizer` falls back, readers also need the previous `model`, which was saved together with it.
         self._earlier.changed(now)
         if fallback is None:
             return out + self._give_up(newest, now)
         return out + self._fall_back(newest, before, fallback, now)
+
+    def _announce(self, newest: Record, now: float) -> Out:
+        """Rank the name again at once, since `_want` depends on that, and notify the other machines."""
+        return [*self._rules.ranking.changed(newest, now), SurvivorChanged(newest)]
 
     def _give_up(self, newest: Record, now: float) -> Out:
         """Stop downloading an artifact of which no version can be had, and report its loss once."""
@@ -305,23 +324,29 @@ class Survivors:
                 self._suspects.pop(key, None)
                 out += self._decide(key, now)
                 self._decide_at = now + _PAUSE
-        if self._scan is None and now >= self._rescan_at:
-            self._scan, self._scan_at, self._rescan_at = iter(list(self._catalog.records())), now, NEVER
-        if self._scan is not None and now >= self._scan_at:
-            batch = list(islice(self._scan, _BATCH))
-            may_have_more = len(batch) == _BATCH
-            self._scan = self._scan if may_have_more else None
+        if not self._ahead and now >= self._rescan_at:
+            self._begin_scan(now)
+        if self._ahead and now >= self._scan_at:
             self._scan_at = now + _PAUSE
-            for record in batch:
+            for record in filter(None, map(self._catalog.in_memory, self._ahead.take(_BATCH))):
                 if record.key in self._fallbacks:
                     out += self._decide(record.key, now)
-                elif not self._catalog.unlisted(record) and self._catalog.get(record.key) is record:
+                elif not self._catalog.unlisted(record):
                     self._suspect(record, now)
         return out
 
+    def _begin_scan(self, now: float) -> None:
+        changed, self._changed, self._scan_at, self._rescan_at = self._changed, {}, now, NEVER
+        if None in changed:
+            self._ahead.extend(self._catalog.key_hashes())
+            return
+        self._ahead.extend(self._rollbacks)
+        for peer in filter(None, changed):
+            self._ahead.extend(self._placement.keys_of(peer))
+
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        due = self._rescan_at if self._scan is None else self._scan_at
+        due = self._scan_at if self._ahead else self._rescan_at
         if not self._suspects:
             return due
         return min(due, max(self._decide_at, next(iter(self._suspects.values()))))

@@ -590,9 +590,7 @@ class Signals:
     def _catch_up(self, now: float) -> Out:
         """After a recovery, compare catalogs and pull immediately, skipping any backoff."""
         out = self._anti_entropy.expedite(now)
-        for record in self._catalog.records():
-            if self._rules.wants_now(record, now):
-                out += self._transfer.want(record, now)
+        self._rules.rescan(now)
         return out + self._transfer.retry(now)
 
     def _rescue(self, signal: OrphanGamesDetected, now: float) -> Out:

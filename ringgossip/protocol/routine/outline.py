@@ -48,8 +48,8 @@ class Outline:
                 del self._sets[set_]
         if not self._catalog.unlisted(record):
             anchors = self._sets.setdefault(self._catalog.set_of(record), _Anchors())
-            anchors.by_key[key_hash] = anchor_of(record)
-            anchors.xor ^= anchor_of(record)
+            anchors.by_key[key_hash] = anchor = anchor_of(record)
+            anchors.xor ^= anchor
 
     def kinds(self) -> list[str]:
         """Return the kinds that have listed live files."""

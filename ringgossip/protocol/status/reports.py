@@ -116,11 +116,12 @@ class Reports:
     def has_listed(self, origin: str) -> bool:
         """Return whether any artifact of this node is listed."""
         catalog = self._catalog
-        return any(record.origin == origin and not catalog.unlisted(record) for record in catalog.records())
+        return not all(map(catalog.unlisted, catalog.authored(origin).values()))
 
     def has_lost(self, origin: str) -> bool:
         """Return whether this node published a listed artifact that no living member holds."""
-        return any(key.origin == origin and older is None for key, older in self._fallbacks.items())
+        records = self._catalog.authored(origin).values()
+        return any(self._fallbacks.get(record.key, record) is None for record in records)
 
     def known(self, now: float) -> dict[PeerId, Report]:
         """Return the recent reports of all members, including our own."""

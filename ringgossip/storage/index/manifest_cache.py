@@ -16,6 +16,7 @@ from ringgossip.storage.index.connection import Index, IndexBroken
 
 _CACHE_BYTES: Final = 32 * 2**20
 _MIN_CACHED: Final = 3  # Each version of a database needs its own, its predecessor's and its spare's.
+_MAX_CACHED: Final = 4096  # Otherwise those of 60,000 small files would stay, long after they have ended.
 _MANIFEST_BYTES: Final = 512  # memory overhead per manifest; dominates for small files
 _AT_ONCE: Final = 4096  # Manifests with more chunks are indexed one page at a time.
 
@@ -81,7 +82,7 @@ class ManifestCache:
                 return
             self._known[manifest.root] = manifest
             self._bytes += len(manifest.hashes) + _MANIFEST_BYTES
-            while self._bytes > _CACHE_BYTES and len(self._known) > _MIN_CACHED:
+            while len(self._known) > (_MIN_CACHED if self._bytes > _CACHE_BYTES else _MAX_CACHED):
                 root, oldest = self._known.popitem(last=False)
                 self._in_use[root] = oldest
                 self._bytes -= len(oldest.hashes) + _MANIFEST_BYTES
