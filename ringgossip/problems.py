@@ -90,6 +90,7 @@ CODES: Final = {
     "original_withdrawn": NOTE,
     "leaving": NOTE,
     "holders_awaited": NOTE,
+    "keep_reached": NOTE,
     "not_followed": NOTE,
     "copied_whole": NOTE,
     "artifacts_lost": NOTE,

@@ -1,5 +1,7 @@
 """How full a disk is: what storage measures, and what the protocol decides by."""
 
+from dataclasses import replace
+
 from ringgossip._base.frozen import frozen
 
 
@@ -17,6 +19,10 @@ class DiskUse:
     def share(self) -> float:
         """The used fraction, from 0 to 1."""
         return self.used / (self.used + self.free) if self.used + self.free else 1.0
+
+    def grown(self, size: int) -> "DiskUse":
+        """Return this reading with `size` more bytes in use, or fewer if it is negative."""
+        return replace(self, used=self.used + size, free=self.free - size)
 
     def without(self, size: int) -> "DiskUse":
         """Return this reading with `size` bytes of optional files counted as free."""

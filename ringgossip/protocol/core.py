@@ -609,6 +609,13 @@ class Retired:
 
 
 @frozen
+class LimitsReached:
+    """These are now the kinds of which there is more than our `keep:` allows."""
+
+    kinds: tuple[str, ...]
+
+
+@frozen
 class Rescanned:
     """A rescan has reached an artifact that we hold, so its holders may have changed."""
 
@@ -775,6 +782,7 @@ Notice = (
     | RankChanged
     | Retired
     | Rescanned
+    | LimitsReached
     | SurvivorChanged
     | OlderVersionKnown
     | HeartbeatReceived

@@ -62,6 +62,8 @@ from ringgossip.protocol.membership.releases import is_too_old
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
 # judging:<kind>   Has old files of this kind to publish, unless they are copies (`folders/sharing/turns.py`).
 # ranks:<kind>     May hold outranked versions of this kind only as backup copies (see `policy/ranking.py`).
+# limits:<kind>    Has reached a limit of `keep:`, and holds older versions only as their keeper.
+# crowded          Has `keep:`, and a disk so full that other holders should be the keepers.
 # https:<port>     Has an HTTPS port, which also accepts links.
 
 JOINED = "joined"
@@ -80,6 +82,8 @@ NEWCOMER = "newcomer"
 RESTORED = "restored"
 JUDGING = "judging:"
 RANKS = "ranks:"
+LIMITS = "limits:"
+CROWDED = "crowded"
 _KIND = "kind:"
 _HTTPS = "https:"
 _STREAMS = "streams:"

@@ -126,6 +126,7 @@ _NOTICES: dict[type, _Row] = {
     **_notice(core.MemberDown, on_members.down),
     **_notice(core.MemberReached, lambda m, x, now: on_members.try_again(m, x.peer, now)),
     **_notice(core.MetadataChanged, on_members.metadata_changed),
+    **_notice(core.LimitsReached, on_members.limits_reached),
     **_notice(core.RouteFailed, on_members.route_failed),
     **_notice(core.RouteWorked, on_members.route_worked),
     **_notice(core.LimitHit, on_members.limit_hit),

@@ -167,7 +167,7 @@ class PeerCore:
         out = m.rules.change_settings(settings, now)
         if settings.keep != keep:
             m.retention.rules_changed(now)
-            m.keep.tick(now)
+        m.keep.tick(now)
         m.retention_rules.changed(None, now)
         m.trash.limits_changed(now)
         out += m.serving.set_limits(settings.bandwidth.send_bytes_per_second, settings.budget, now)
@@ -206,6 +206,7 @@ class PeerCore:
         disk = m.trash.as_free(disk)
         out = m.rules.disk_changed(disk, now)
         m.undo.disk_measured(now)
+        m.retention.disk_measured(now)
         out += m.backups.disk_measured(now)
         if disk is not None and was is not None and disk.free > was.free:
             out += m.transfer.room_made(disk.free - was.free, now)

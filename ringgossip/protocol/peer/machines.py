@@ -64,6 +64,7 @@ from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.predecessors import Predecessors
+from ringgossip.protocol.replicas.rebalancing import Rebalancing
 from ringgossip.protocol.replicas.recall import Recall
 from ringgossip.protocol.replicas.relaying import Relaying
 from ringgossip.protocol.replicas.repair import Pushes, Repair
@@ -383,7 +384,10 @@ class Machines:
             is_sent=lambda key, sequence: self.unsent_versions.is_sent(key, sequence),
             hand_over=lambda record: self.earlier.hand_over(record),
         )
-        self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
+        self.rebalancing = Rebalancing(context)
+        self.retention = Retention(
+            context, keep=self.keep, guard=self.guard, rebalancing=self.rebalancing, needs=lambda: self.needs
+        )
         self.backups: Backups = Backups(context, guard=self.guard, retention=self.retention)
         self.earlier: EarlierVersions = EarlierVersions(
             context,
@@ -452,6 +456,7 @@ class Machines:
             authorship=self.authorship,
             fetching=self.fetching,
             pending_offers=self.pending_offers,
+            rebalancing=self.rebalancing,
         )
         self.requests = Requests(
             context, fetching=self.fetching, pending_offers=self.pending_offers, batches=self.batches
@@ -499,7 +504,7 @@ class Machines:
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
             self.announcing, self.batches, self.backups, self.awaiting, self.trash, self.ranking,
-            self.retirements, self.departed,
+            self.retirements, self.departed, self.keep,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(

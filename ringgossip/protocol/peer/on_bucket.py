@@ -21,7 +21,7 @@ def done(m: Machines, ticket: int, result: Result, now: float) -> Out:
     had_read = first_read.has_read_selected(), first_read.is_loaded
     out = m.bucket.done(ticket, result, now)
     if had_read != (first_read.has_read_selected(), first_read.is_loaded):
-        m.keep.tick(now)  # Fetches begin now, and must not rely on a cutoff from a part of the records.
+        m.keep.tick(now)  # Fetches begin now.
     if (ability := m.bucket.ability()) != m.rules.bucket_ability:
         before, m.rules.bucket_ability = m.rules.facts(), ability
         out += on_members.facts_changed(m, before, now) + on_members.access_changed(m, m.me, now)

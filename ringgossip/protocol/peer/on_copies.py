@@ -2,7 +2,7 @@
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.descent import descent_text
-from ringgossip.content.record import Record, anchor_of, unpack_record
+from ringgossip.content.record import ArtifactKey, Record, anchor_of, unpack_record
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactEvicted,
@@ -102,7 +102,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
 
     # Notify the machines that wait for it, or that may now upload, remove or offer something.
     m.offers.here(record.key)
-    m.rules.copies_changed(m.catalog.in_memory(record.key.hash) or record)
+    changed_here(m, record.key, now)
     m.bucket.uploads.changed(record, now)
     m.pending_fetches.check(record.key, now)
     m.bucket.kept.check(record, now)
@@ -121,6 +121,13 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
         m.drain.published(record.key, now)
         out += m.repair.published(record, now)
     return out
+
+
+def changed_here(m: Machines, key: ArtifactKey, now: float) -> None:
+    """Update the indexes that follow an artifact's current version and our copies of it."""
+    m.keep.changed(key, now)
+    if newest := m.catalog.in_memory(key.hash):
+        m.rules.copies_changed(newest)
 
 
 def _to_notify(
@@ -208,8 +215,7 @@ def drop_superseded(m: Machines, now: float) -> Out:
 def no_longer_held(m: Machines, record: Record, now: float) -> Out:
     """Notify the other state machines and peers that we no longer hold this version."""
     m.retention.gone(record)
-    if newest := m.catalog.in_memory(record.key.hash):
-        m.rules.copies_changed(newest)
+    changed_here(m, record.key, now)
     m.unsent_versions.recount(record.key)
     m.archiving.consider(record, now)
     m.survivors.copy_dropped(entry_of(record), now)
@@ -312,6 +318,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
         if record is not None:
             out += m.survivors.copy_found(record.key, now)
             m.rules.copies_changed(record)
+            m.retention.holders_changed(record.key)
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
                 out += [] if m.rules.wanting(record) else m.transfer.unwant(record.key, now)
             out += m.transfer.copy_confirmed(record.key, holder, now)
@@ -327,6 +334,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
 def rescanned(m: Machines, notice: Rescanned, now: float) -> Out:
     """Have the other copies of an artifact counted again."""
     m.repair.holders_changed(notice.record.key)
+    m.retention.holders_changed(notice.record.key)
     return []
 
 

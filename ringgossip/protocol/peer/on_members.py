@@ -4,6 +4,7 @@ from ringgossip.events import NodeRecovered, PeerProtocolError, Signal, signal
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import (
     LimitHit,
+    LimitsReached,
     MemberDown,
     MemberUp,
     MetadataChanged,
@@ -25,6 +26,7 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.earlier.member_up(notice.peer, now)
     m.rules.member_up(notice.peer, now)
     was_awaited = m.awaiting.member_up(notice.peer)
+    m.retention.member_up(notice.peer, now)
     m.backups.member_up(notice.peer, now, was_awaited=was_awaited)
     m.transfer.backlog.member_up(notice.peer, now)
     m.remembered.members_changed(now)
@@ -78,8 +80,16 @@ def facts_changed(m: Machines, before: MemberFacts, now: float) -> Out:
     if m.rules.facts() == before:
         return []
     m.rules.members_changed(now)
+    m.keep.tick(now)
     m.overlay.metadata_changed()
     return m.membership.change_facts(m.rules.facts(), now)
+
+
+def limits_reached(m: Machines, notice: LimitsReached, now: float) -> Out:
+    """Advertise the kinds whose older versions we hold only as a keeper."""
+    before = m.rules.facts()
+    m.rules.limited_kinds = notice.kinds
+    return facts_changed(m, before, now)
 
 
 # --- routes ---------------------------------------------------------------------------------------

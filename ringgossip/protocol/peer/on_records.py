@@ -213,7 +213,7 @@ def _listed(m: Machines, record: Record, before: Record | None, sender: PeerId |
         gone = b"" if before is None or m.dialing.linked(sender) else entry_of(before)
         m.replica_map.note(Holding(entry_of(record), gone), sender)
     m.survivors.admitted(record, now)
-    m.rules.copies_changed(record)
+    on_copies.changed_here(m, record.key, now)
     out += m.ranking.changed(record, now)
     conflict = m.catalog.conflict(record.kind, record.name)
     if conflict is not None and record in conflict and conflict[0].root != conflict[1].root:
@@ -268,6 +268,7 @@ def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
 def rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
     """Fetch a version that is no longer outranked, or treat one that now is as a backup copy."""
     record, out = change.record, Out()
+    m.keep.changed(record.key, now)
     if m.rules.is_outranked_for(m.me, record):
         # A program that calls `wait` after every save has requested each trainer's version in its turn.
         out += m.flags.forget_request(record.key)
@@ -286,7 +287,7 @@ def rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
 
 def survivor_changed(m: Machines, change: SurvivorChanged, now: float) -> Out:
     """Handle an artifact that was lost or found."""
-    m.rules.copies_changed(change.record)
+    on_copies.changed_here(m, change.record.key, now)
     return []
 
 
@@ -302,7 +303,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     m.archiving.consider(record, now)
     m.shared_storage.forget(key)
     m.rules.forget(key)
-    m.rules.copies_changed(m.catalog.in_memory(key.hash) or record)
+    on_copies.changed_here(m, key, now)
     m.repair.gone(key)
     m.survivors.ended(key)
     out = m.flags.forget(key) + m.trash.superseded(m.catalog.in_memory(key.hash) or record, None)
@@ -324,6 +325,7 @@ def archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:
             m.authorship.archived(key)
             m.retention_rules.archived(key)
             m.series.archived(key)
+            m.keep.archived(key)
 
 
 # --- our own records ------------------------------------------------------------------------------
@@ -409,7 +411,9 @@ def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) ->
     out = m.flags.pin(key, pinned)
     if pinned and key.origin != m.name:  # An author has deleted or offloaded its file on purpose.
         out += m.flags.forget_eviction(key)
+        m.rules.reconsider(record, now)
     m.expiry.check(record, now)
+    m.keep.changed(key, now)
     m.retention.rules_changed(now)
     if key.origin == m.name:
         out += m.authorship.pin(ticket, record, pinned, now)

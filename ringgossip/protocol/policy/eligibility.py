@@ -51,6 +51,8 @@ class Candidate:
     leaving: bool = False  # It has begun a drain, and its machine may be destroyed at any time.
     enrolled: bool = True  # It is no token node.
     ranks: tuple[str, ...] = ()  # the kinds whose outranked versions it may not want: see `ranking.py`
+    limits: tuple[str, ...] = ()  # the kinds of which there is more than its `keep:` allows
+    crowded: bool = False  # see `Rules.is_crowded`
 
     def is_outside(self, zone: str) -> bool:
         """Return whether it is in another zone. A node without a zone is neither inside nor outside."""

@@ -10,10 +10,13 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.member import Member
 from ringgossip.identity.readers import Reader
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
+    CROWDED,
     JOINED,
     LEAVING,
+    LIMITS,
     PLANES,
     RANKS,
     MemberFacts,
@@ -86,6 +89,8 @@ class Members:
             leaving=LEAVING in facts.abilities,
             enrolled=JOINED not in facts.abilities,
             ranks=tuple(kind for kind in RANKED_KINDS if RANKS + kind in facts.abilities),
+            limits=tuple(kind for kind in KINDS if LIMITS + kind in facts.abilities),
+            crowded=CROWDED in facts.abilities,
         )
 
     def is_inside(self, peer: PeerId) -> bool:

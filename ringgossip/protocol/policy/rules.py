@@ -30,9 +30,11 @@ from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Rescanned, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
+    CROWDED,
     DRAINED,
     JOINED,
     LEAVING,
+    LIMITS,
     RANKS,
     MemberFacts,
     kinds_of,
@@ -162,6 +164,7 @@ class Rules:
         self._has_room = has_room
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
+        self.limited_kinds: tuple[str, ...] = ()  # see `replicas/keep_rules.py`
         self.is_leaving = False  # during a drain, and for a while after it
         self.is_drained = False  # the same, unless that drain is only a stop
         self.overdue_until = 0.0  # Unix seconds by our unconfirmed clock, or 0; see `replicas/expiry.py`
@@ -239,6 +242,9 @@ class Rules:
         refuses = refusals(me, kinds, self.settings.disk)
         words = {*self.bucket_ability.split(), LEAVING * self.is_leaving, DRAINED * self.is_drained} - {""}
         words |= {RANKS + kind for kind in me.ranks}
+        words |= {LIMITS + kind for kind in self.limited_kinds}
+        if self.settings.keep and self.is_crowded():
+            words.add(CROWDED)
         return replace(
             self._facts,
             state=self.settings.state,
@@ -249,7 +255,11 @@ class Rules:
 
     def change_facts(self, facts: MemberFacts) -> None:
         """Update this node's facts, except disk usage. Call `facts()` for the metadata to advertise."""
-        self._facts = replace(facts, disk_used=self._facts.disk_used, disk_free=self._facts.disk_free)
+        # A caller may pass a modified result of `facts`, whose words for `keep:` would then stay for good.
+        abilities = frozenset(word for word in facts.abilities if not word.startswith((LIMITS, CROWDED)))
+        self._facts = replace(
+            facts, abilities=abilities, disk_used=self._facts.disk_used, disk_free=self._facts.disk_free
+        )
 
     def change_settings(self, settings: RuleSettings, now: float) -> Out:
         """Apply a reloaded configuration."""
@@ -339,6 +349,15 @@ class Rules:
     def census_of(self, record: Record) -> Census:
         """Return the census for one version, which takes filters, read rights and its rank into account."""
         return self._for_version(self.census(record.kind), record)
+
+    def census_beyond_keep(self, record: Record) -> Census:
+        """Return the census for a version that is too old for all members that have reached their `keep:`.
+
+        A larger limit may still cover it, but not for long. If such a member counted first, the three with
+        the largest limits would end up with every old version.
+        """
+        census = self.census(record.kind).narrowed(record)
+        return census.of_keepers(census.limiters)
 
     def _for_version(self, census: Census, record: Record, peer: PeerId | None = None) -> Census:
         """Narrow a kind's census to one version; with `peer`, in order to judge that member.
@@ -528,8 +547,12 @@ class Rules:
         if self.disk is None:
             return True
         limits = self.settings.disk
-        after = DiskUse(self.disk.used + growth, self.disk.free - growth)
+        after = self.disk.grown(growth)
         return not disk_blocks(kind, after, disk_stops(self._disk_stopped, after, limits), limits)
+
+    def is_crowded(self, growth: int = 0) -> bool:
+        """Return whether our disk, with `growth` more bytes, is above the level at which it resumes."""
+        return self.disk is not None and disk_stops(True, self.disk.grown(growth), self.settings.disk)
 
     def wants_now(self, record: Record, now: float) -> bool:
         """Return whether to pull now. A node chosen by hash waits until membership has settled."""

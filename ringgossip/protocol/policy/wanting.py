@@ -11,8 +11,8 @@ Copies are counted per failure domain. A storage group is one domain, and the or
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
 If no holder would be outside the origin's zone, one lasting node outside it is chosen in addition.
 
-Members may *release* a version that they would otherwise want, as when it is outranked (`ranking.py`). The
-same ranking then says which of them stay its *keepers*: see `Census.of_keepers`.
+Members may *release* a version that they would otherwise want, because it is outranked (`ranking.py`) or
+beyond their `keep:`. The same ranking then says which of them stay its *keepers*: see `Census.of_keepers`.
 
 Source: Schindelhauer and Schomaker 2005, "Weighted distributed hash tables" (the logarithmic method).
 """
@@ -168,6 +168,12 @@ class Census:
         self.rankers = frozenset(
             member.peer for member in order if kind in member.ranks and self._takes(member)
         )
+        self.limiters = frozenset(member.peer for member in order if kind in member.limits)
+        self._enrolled_consumers = {
+            member.name
+            for member in order
+            if member.enrolled and (self._takes(member) or member.peer in releasing)
+        }
         # The members that want only a part of the kind, by their filters; many have the same.
         self._selective: dict[tuple[Filter, ...], list[PeerId]] = {}
         for member in eligible:
@@ -238,6 +244,41 @@ class Census:
             census = Census(self.kind, self.members(), max(1, self.copies), matched, barred, releasing)
             put_newest(self._narrowed, releasing, census, _MAX_NARROWED)
         return self._narrowed[releasing]
+
+    def rank_holders(
+        self, key: bytes, origin: str, holders: Iterable[Candidate], incumbents: Incumbents = ()
+    ) -> list[Candidate]:
+        """Order the holders of a version as its keepers, the best first. Call it on `of_keepers`.
+
+        A holder that releases the version relies only on those before it, so no two rely on each other. The
+        order is that of `chosen`, with two differences. A full disk that has the version can keep it. And the
+        hash has no weights: those follow the free space, which changes while the holders evict.
+        """
+        held = dict(incumbents)
+        ranked = sorted(
+            holders,
+            key=lambda member: (
+                member.peer in self.releasing,
+                member.ephemeral,
+                -held.get(member.peer, 0),
+                member.crowded,
+                member.crowded and not may_receive(member, self.kind),
+                -rendezvous(key, member.peer, 1.0),
+            ),
+        )
+        if self.needs_enrolled_keeper(origin, ranked):
+            best = next((member for member in ranked if member.enrolled), None)
+            ranked.sort(key=lambda member: member is not best)
+        return ranked
+
+    def needs_enrolled_keeper(self, origin: str, holders: Iterable[Candidate]) -> bool:
+        """Return whether several enrolled nodes besides its author hold a version, or would without a limit.
+
+        Those that have evicted it still count, or the last would follow them. A single trainer among token
+        nodes has to rely on those.
+        """
+        enrolled = self._enrolled_consumers | {member.name for member in holders if member.enrolled}
+        return len(enrolled - {origin}) > 1
 
     def members(self) -> Iterable[Candidate]:
         """Return the members whose copies count."""

@@ -6,7 +6,7 @@ five. So a version that the folder lacks is *needed*: it is downloaded whatever 
 until it is delivered. So are its *sidecars*, the small files that accompany a model. If it is a *pointer*, a
 file such as `latest` that names `step-200`, then that *target* is needed too.
 
-In two cases `keep:` still applies, and `status` names the versions that it withholds:
+In two cases `keep:` still applies, and `status` names the versions that it withholds, or counts the games:
 
 - A node that joins after 500 checkpoints skips this *backlog*: names that the folder never had, and that were
   published both before its `deliver:` rule first applied and before this peer started.
@@ -17,7 +17,7 @@ Nothing here is stored. After a restart or a reload, the code that writes the fo
 """
 
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -81,9 +81,10 @@ class DeliveryNeeds:
         recent = self._growth.items()
         self._growth = {key: last for key, last in recent if now < last.at + max(last.linger, _MAX_PAUSE)}
 
-    def growing(self, now: float) -> Container[ArtifactKey]:
-        """Return the delivered files that are expected to grow again."""
-        return {key for key, last in self._growth.items() if now < last.at + last.linger}
+    def is_growing(self, key: ArtifactKey, now: float) -> bool:
+        """Return whether a delivered file is expected to grow again."""
+        last = self._growth.get(key)
+        return last is not None and now < last.at + last.linger
 
     def _note_growth(self, record: Record, now: float) -> None:
         """Note that a delivered log or database has changed, and set how long its replica stays from now.
@@ -122,7 +123,7 @@ class DeliveryNeeds:
             is_lacking = is_new_pointer or not folder.has(slot, record.root.hex())
             is_due = is_lacking and self._is_due(record, has, links, folder.since(slot))
             needs = tuple(self._needs(record, is_lacking, is_due, is_there))
-            if is_lacking or needs:
+            if needs or (is_lacking and not KINDS[record.kind].has_games):
                 self._lacking[folder, slot] = _Lack(record, needs)
             if is_due and KINDS[record.kind].live:
                 self._note_growth(record, now)

@@ -273,7 +273,7 @@ class Guard:
             case Cause.GC | Cause.FORCED_GC:
                 return None if endings.ended(record) else Unmet.LISTED
             case Cause.KEEP:
-                return self._missing_for_eviction(Purpose.EVICTION, removal)
+                return self.missing_for_keep(removal)
             case Cause.SURPLUS | Cause.NO_ROOM if not self.is_held_for_others(record):
                 return Unmet.WANTED_HERE
             case Cause.SURPLUS | Cause.NO_ROOM if self._rules.is_outranked_for(self._rules.me, record):
@@ -343,6 +343,10 @@ class Guard:
         newest = self._catalog.get(record.key) or record
         is_to_keep = record.life.offloaded or newest.life.has_offloaded_games or newest.life.pinned
         return self._endings.ended(record) is Unlisted.RETIRED and not is_to_keep
+
+    def missing_for_keep(self, removal: RemoveCopy) -> Unmet | None:
+        """Return why `removal.holders` are not enough for `keep:`, whatever claims our copy has."""
+        return self._missing_for_eviction(Purpose.EVICTION, removal)
 
     def _missing_for_eviction(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
         """Return why the copies elsewhere are not enough for us to evict ours; None if they are.

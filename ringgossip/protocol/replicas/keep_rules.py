@@ -4,63 +4,52 @@ A rule in node.yaml limits the replicas of one kind: to the `newest` N, to an ag
 of `bytes`. Our own and pinned artifacts are exempt. `retention.py` carries out the evictions.
 
 A node with `newest: 2` joins a cluster that has `step-1` to `step-500`. It should not download 498
-checkpoints only to evict them. So it computes the kind's *cutoff*, here `step-498`: the newest version that
-the rules would evict after all downloads. Versions up to the cutoff are treated as already evicted. One is
-downloaded only if a user requests it, if a `deliver:` folder needs it (`delivery_needs.py`), or if a peer
-offers it because it has too few copies.
+checkpoints only to evict them. So each kind has two windows (`keep_window.py`): one over the copies that are
+here, and one over those that would be here after all downloads. A version beyond the second is treated as
+already evicted. It is downloaded only if a user requests it, if a `deliver:` folder needs it
+(`delivery_needs.py`), or if a peer offers it because it needs a keeper.
+
+Once a window overflows, this node announces that it has reached its limit. Until then it wants every version,
+and other holders may rely on it as on a node without `keep:`.
 
 A version's age runs from the earlier of its publication and the time this node first saw its record. The
 first-seen time matters, and is stored, only for records of 0.1.0 and 0.2.0, which have no publication time,
 and for authors whose clock is ahead.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from ringgossip._base.text import bytes_text, seconds_text
+from ringgossip._base.passes import Survey, Worklist
 from ringgossip.config.settings import Keep
-from ringgossip.content.extracts import is_extract
-from ringgossip.content.markers import is_marker
-from ringgossip.content.order import Position, position
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import Out
+from ringgossip.protocol.core import NEVER, LimitsReached, Out
+from ringgossip.protocol.policy.wanting import wanted_kinds
+from ringgossip.protocol.replicas.claims import Claim
+from ringgossip.protocol.replicas.keep_window import Dated, Window
 
 _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
-# The eviction cutoff is recomputed once one record in this many is new. That keeps the total cost for a large
-# catalog at O(n log n).
-_STALE_SHARE: Final = 8
-
-# The sort key for eviction: Unix milliseconds, then the author's order of its names, sequence, and author.
-_Order = tuple[int, Position, int, str]
+_COUNTED: Final = Claim.NEWEST | Claim.HISTORY | Claim.PREDECESSOR
 
 
-class _Cutoff(NamedTuple):
-    """The newest version of a kind that the rules evict, if any."""
+class _Windows(NamedTuple):
+    """The windows of one kind."""
 
-    order: _Order | None  # None: the rules evict nothing
-    valid_for: int  # new records until it is recomputed
-
-
-def counts_toward_newest(record: Record) -> bool:
-    """Return whether a version counts toward the N of `keep: {newest: N}`.
-
-    Files that only accompany other data do not: a model's sidecar files, an empty marker such as `DONE`, or
-    an extract of a database's deleted rows.
-    """
-    return not (is_bundle(record) or is_marker(record) or is_extract(record.key))
+    held: Window
+    expected: Window
 
 
 class KeepRules:
-    """Orders versions by age, and applies `keep:` to them."""
+    """The state machine that orders versions by age, and applies `keep:` to them."""
 
     def __init__(self, context: Context) -> None:
         self._name = context.name
         self._catalog = context.catalog
-        self._membership = context.membership
+        self._timing = context.settings.replicas
+        self._transfer = context.transfer
         self._clock = context.clock
         self._rules = context.rules
         self._flags = context.flags
@@ -70,8 +59,15 @@ class KeepRules:
         # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
         self._first_seen: dict[ArtifactKey, dict[int, int]] = {}
         self._persisted: dict[ArtifactKey, int] = {}  # the first-seen times that are on disk; 0: none
-        self._cutoffs: dict[str, _Cutoff] = {}  # by kind
-        self._skipped: dict[str, _Order] = {}  # kind -> the newest version skipped for its cutoff
+        self._windows: dict[str, _Windows] = {}  # by kind
+        self._built_for: object = None  # the settings on which they depend
+        self._unsorted = Worklist[bytes]()  # key hashes that new windows still lack
+        self._has_postponed = False  # whether a download was skipped for that reason
+        self._reached: dict[str, None] = {}  # the kinds whose windows have overflowed
+        self._exceeding: dict[Record, None] = {}  # copies that have left their window since `take_exceeding`
+        self._overtaken = Worklist[Record]()  # versions that have left it while they waited for download
+        self._away = Survey[dict[str, int]]()
+        self._due = NEVER
 
     # --- age ----------------------------------------------------------------------------------------
 
@@ -83,22 +79,31 @@ class KeepRules:
                 self._first_seen.setdefault(record.key, {})[record.sequence] = self._persisted[record.key]
 
     def tick(self, now: float) -> None:
-        """Read the clock, and drop the cutoffs that were computed earlier."""
-        self._time = int(1000 * self._clock.wall(now))
-        self._cutoffs.clear()
+        """Read the clock and the settings, and bring the windows up to date with them."""
+        before, self._time = self._time, int(1000 * self._clock.wall(now))
+        rules, me = self._rules.settings.keep, self._rules.myself()
+        if not self._time or not (rules or self._windows):
+            return
+        settings = rules, wanted_kinds(me), me.filters, self._rules.settings.deliver
+        if settings != self._built_for or self._time < before - _TOLERANCE:
+            self._built_for = settings
+            self._rebuild(now)
+        for kind, (held, expected) in self._windows.items():
+            self._crossed(kind, held.advance(self._time), expected.advance(self._time), now)
 
     def admitted(self, record: Record, now: float) -> None:
-        """Handle another node's new record: note when we first saw it, and count it toward a new cutoff."""
-        self._time = int(1000 * self._clock.wall(now))
+        """Handle another node's new record: note when we first saw it."""
+        self.tick(now)
         has_plausible_time = 0 < record.life.published_at <= self._time + _TOLERANCE
         if not has_plausible_time:
             held = self._placement.held_sequence(record.key)
             known = self._first_seen.get(record.key, {})
             older = {sequence: seen for sequence, seen in known.items() if sequence <= held}
             self._first_seen[record.key] = older | {record.sequence: self._time}
-        cutoff = self._cutoffs.pop(record.kind, None)
-        if cutoff is not None and cutoff.valid_for:
-            self._cutoffs[record.kind] = _Cutoff(cutoff.order, cutoff.valid_for - 1)
+
+    def archived(self, key: ArtifactKey) -> None:
+        """Forget an artifact that has ended."""
+        self._first_seen.pop(key, None)
 
     def gone(self, record: Record) -> Out:
         """Forget when we first saw a version that we no longer hold, unless it is the catalog's newest.
@@ -126,15 +131,8 @@ class KeepRules:
             seen = self._first_seen.setdefault(record.key, {})[record.sequence] = self._time
         return min(published or seen, seen)
 
-    def _order(self, record: Record) -> _Order:
-        """Return the sort key for eviction, the oldest first.
-
-        It begins with the time by which the author orders its checkpoints, but no later than `_born`.
-        """
-        born = self._born(record)
-        author_order = position(record)
-        author_time = author_order[0]  # 0 if unknown; later than `born` if the author's clock is ahead
-        return min(born, author_time or born), author_order, record.sequence, record.origin
+    def _dated(self, record: Record) -> Dated:
+        return Dated.of(record, self._born(record))
 
     def persist(self) -> Out:
         """Store the first-seen times of the copies that `keep:` covers, and drop those that are outdated."""
@@ -142,7 +140,7 @@ class KeepRules:
         if not kinds:
             return []
         out: Out = []
-        for record in self._versions.all_visible():
+        for record in filter(None, map(self._versions.visible, [*self._first_seen, *self._persisted])):
             if record.kind in kinds and record.origin != self._name:
                 seen = self._first_seen.get(record.key, {}).get(record.sequence, 0)
                 if seen != self._persisted.get(record.key, 0):
@@ -150,95 +148,138 @@ class KeepRules:
                     out.append(flag_rows.store_first_seen(record.key, seen))
         return out
 
-    # --- the rules ------------------------------------------------------------------------------------
+    # --- the windows ----------------------------------------------------------------------------------
 
     def _rules_of(self, kind: str) -> list[Keep]:
         return [rule for rule in self._rules.settings.keep if rule.kind == kind]
 
-    def _is_exempt(self, record: Record) -> bool:
-        return record.origin == self._name or self._flags.is_pinned(record.key)
+    def _is_exempt(self, key: ArtifactKey) -> bool:
+        return key.origin == self._name or self._flags.is_pinned(key)
 
-    def _is_too_old(self, record: Record, rules: list[Keep]) -> bool:
-        age = self._time - self._born(record)
-        return any(rule.seconds is not None and age >= 1000 * rule.seconds for rule in rules)
+    def _rebuild(self, now: float) -> None:
+        """Begin with empty windows, which are filled in batches."""
+        self._has_postponed |= bool(self._windows)  # The old ones may have excluded more.
+        self._windows, self._reached, self._unsorted = {}, {}, Worklist()
+        for kind in dict.fromkeys(rule.kind for rule in self._rules.settings.keep):
+            rules = self._rules_of(kind)
+            self._windows[kind] = _Windows(Window(rules, self._time), Window(rules, self._time))
+            self._unsorted.extend(self._catalog.key_hashes(kind))
+        self._sort_next(now)
+        self._due = now
 
-    def beyond(self, rule: Keep, records: Iterable[Record]) -> list[tuple[Record, str]]:
-        """Return those of `records` that a rule does not keep, oldest first, each with the reason."""
-        counted = [record for record in records if record.kind == rule.kind and not self._is_exempt(record)]
-        counted.sort(key=self._order)
-        total = sum(record.size for record in counted)
-        found = []
-        newer_count = sum(map(counts_toward_newest, counted))
-        for record in counted:
-            newer_count -= counts_toward_newest(record)
-            if rule.newest is not None and newer_count >= rule.newest:
-                reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
-            elif rule.seconds is not None and self._is_too_old(record, [rule]):
-                reason = f"this node keeps {rule.kind} for {seconds_text(rule.seconds)}"
-            elif rule.bytes is not None and total > rule.bytes:
-                reason = f"this node gives {bytes_text(rule.bytes)} to {rule.kind}"
-            else:
-                continue
-            total -= record.size
-            found.append((record, reason))
-        return found
+    def _sort_next(self, now: float) -> None:
+        for record in filter(
+            None, map(self._catalog.in_memory, self._unsorted.take(self._timing.scan_batch))
+        ):
+            self.changed(record.key, now)
+
+    def changed(self, key: ArtifactKey, now: float) -> None:
+        """Update the windows after a change of an artifact's record, rank, pin, or copies here.
+
+        Older versions kept next to a newer one (`name@sequence`) count like any other; otherwise one origin
+        could fill every disk with them.
+        """
+        if (windows := self._windows.get(key.kind)) is None:
+            return
+        held, expected = [], []
+        if not self._is_exempt(key):
+            counted = (record for record, claims in self._versions.claims(key).items() if claims & _COUNTED)
+            held = list(map(self._dated, counted))
+            if record := self._obtainable(key) or self._versions.visible(key):
+                expected = [version for version in held if version.record == record] or [self._dated(record)]
+        self._crossed(key.kind, windows.held.put(key, held), windows.expected.put(key, expected), now)
+
+    def _obtainable(self, key: ArtifactKey) -> Record | None:
+        """Return an artifact's newest record if this node wants it, and it is neither ended nor lost."""
+        newest = self._catalog.in_memory(key.hash)
+        if newest is None or self._catalog.unlisted(newest) or self._placement.current(newest) is None:
+            return None
+        return newest if self._rules.takes(newest) else None
+
+    def _crossed(self, kind: str, held: list[Record], expected: list[Record], now: float) -> None:
+        """Act on the versions that have entered or left the two windows of a kind."""
+        windows = self._windows[kind]
+        self._exceeding |= {record: None for record in held if record in windows.held.beyond}
+        for record in expected:
+            if record not in windows.expected.beyond:
+                self._rules.reconsider(record, now)  # Newer versions have ended, or are lost.
+            elif self._transfer.wanted(record.key) == record:
+                self._overtaken.add(record)
+                self._due = min(self._due, now)
+        if kind not in self._reached and (windows.held.beyond or windows.expected.beyond):
+            self._reached[kind] = None
+            self._due = min(self._due, now)
+
+    def wake(self, now: float) -> Out:
+        """Fill new windows, announce the limits that are reached, and drop needless downloads."""
+        if now < self._due:
+            return []
+        self._sort_next(now)
+        out: Out = []
+        for record in filter(self._is_needless, self._overtaken.take(self._timing.scan_batch)):
+            out += self._transfer.unwant(record.key, now, running=False)
+        self._due = now + self._timing.scan_pause if self._unsorted or self._overtaken else NEVER
+        if self._has_postponed and not self._unsorted:
+            self._has_postponed = False
+            self._rules.rescan(now)
+        kinds = tuple(sorted({*self._reached, *(self._rules.limited_kinds if self._unsorted else ())}))
+        return out if kinds == self._rules.limited_kinds else [*out, LimitsReached(kinds)]
+
+    def _is_needless(self, record: Record) -> bool:
+        """Return whether a waiting download is beyond `keep:` by now, and has enough copies without ours.
+
+        A newcomer learns of the old games in no order, so many of them seem to be among the newest at first.
+        """
+        if self._catalog.get(record.key) != record or self._placement.is_unplaced(record):
+            return False
+        return getattr(self._rules.wanting(record), "code", "") == "evicted"
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due
+
+    # --- queries --------------------------------------------------------------------------------------
+
+    def take_exceeding(self) -> list[Record]:
+        """Return the copies that have come to exceed the rules since the last call."""
+        exceeding, self._exceeding = self._exceeding, {}
+        return list(exceeding)
+
+    def reason_to_evict(self, record: Record) -> str:
+        """Return which limit a copy exceeds, for people; empty if the rules keep it."""
+        windows = self._windows.get(record.kind)
+        return windows.held.reason(record) if windows and record in windows.held.beyond else ""
+
+    def is_exceeded_by(self, kind: str, records: Iterable[Record]) -> bool:
+        """Return whether the rules of a kind would not keep all of `records`."""
+        if not (rules := self._rules_of(kind)):
+            return False
+        window, by_key = Window(rules, self._time), dict[ArtifactKey, list[Dated]]()
+        for record in records:
+            if record.kind == kind and not self._is_exempt(record.key):
+                by_key.setdefault(record.key, []).append(self._dated(record))
+        return any(window.put(key, versions) for key, versions in by_key.items())
 
     def skip_if_evictable(self, record: Record) -> bool:
-        """Skip a version that we lack, and return True, if `keep:` would evict it as soon as it arrived.
-
-        The newest skipped version is noted, so that `recheck_skipped` can notice when there is room for it.
-        """
-        rules = self._rules_of(record.kind)
-        if not rules or self._is_exempt(record):
+        """Skip a version that we lack, and return True, if `keep:` would evict it as soon as it arrived."""
+        if not self._rules_of(record.kind) or self._is_exempt(record.key):
             return False
         if self._rules.settings.collects and KINDS[record.kind].has_games and not record.is_jsonl:
             # `collect:` must read each database once, to merge it. Its eviction is remembered after that.
             return False
-        if not self._time:
-            return True  # The first scan of the catalog decides, a few seconds after the start.
-        if self._is_too_old(record, rules):
+        if self._unsorted or record.kind not in self._windows:
+            self._has_postponed = True
             return True
-        if record.kind not in self._cutoffs:
-            self._cutoffs[record.kind] = self._cutoff(record.kind)
-        cutoff = self._cutoffs[record.kind].order
-        order = self._order(record)
-        if cutoff is None or order > cutoff:
-            return False
-        self._skipped[record.kind] = max(order, self._skipped.get(record.kind, order))
-        return True
+        window = self._windows[record.kind].expected
+        return record in window.beyond or window.excludes(self._dated(record))
 
-    def recheck_skipped(self) -> bool:
-        """Forget the skipped versions that `keep:` would now keep; return whether there were any.
-
-        That happens when newer versions are gone. The caller then has the catalog scanned for downloads.
-        """
-        before = self._skipped
-        self._skipped = {}
-        for kind, order in before.items():
-            cutoff = self._cutoff(kind).order
-            if cutoff is not None and order <= cutoff:
-                self._skipped[kind] = order
-        return self._skipped != before
-
-    def _cutoff(self, kind: str) -> _Cutoff:
-        """Compute a kind's cutoff, from the versions that are here and those that we could download."""
-        rules = self._rules_of(kind)
-        records = list(self._catalog.records(kind))
-        expected = {record.key: record for record in self._versions.all_visible() if record.kind == kind}
-        expected |= {record.key: record for record in self._obtainable(records)}
-        # A version that is too old must not set the cutoff. Age runs from the publication, while `_order`
-        # follows the author's order, so the versions that sort before it may still be young enough to keep.
-        young = [record for record in expected.values() if not self._is_too_old(record, rules)]
-        evicted_by_rule = (self.beyond(rule, young) for rule in rules)
-        newest_evicted = [evicted[-1][0] for evicted in evicted_by_rule if evicted]
-        return _Cutoff(max(map(self._order, newest_evicted), default=None), len(records) // _STALE_SHARE)
-
-    def _obtainable(self, records: list[Record]) -> Iterator[Record]:
-        """Yield the valid records that this node wants, and that object storage or a living member has."""
-        alive = frozenset(self._membership.alive())
-        for record in records:
-            if not self._rules.takes(record) or self._catalog.unlisted(record):
-                continue
-            in_bucket = self._placement.bucket.is_source_of(record.key)
-            if in_bucket or not alive.isdisjoint(self._placement.sources(record)):
-                yield record
+    def kept_away(self, now: float) -> dict[str, int]:
+        """Return for each kind how many artifacts this node lacks because of `keep:`."""
+        beyond = {kind: windows.expected.beyond for kind, windows in self._windows.items()}
+        visible = self._versions.visible
+        return self._away.get(
+            lambda: {kind: sum(visible(record.key) is None for record in beyond[kind]) for kind in beyond},
+            count=sum(map(len, beyond.values())),
+            now=now,
+            situation=self._built_for,
+        )

@@ -609,7 +609,13 @@ class Placement:
         }
         priority = "normal" if not insist else "critical" if self.draining else "high"
         out: Out = []
-        for peer in self.in_order_of_offers(record, pool.values()):
+        order = self.in_order_of_offers(record, pool.values())
+        if not insist and (census := self._rules.census_beyond_keep(record)).releasing:
+            # The next cycle must choose the same node, which may still be downloading.
+            order = [
+                member.peer for member in census.rank_holders(record.key.hash, record.origin, pool.values())
+            ]
+        for peer in order:
             if count <= 0:
                 break
             if pool[peer].place in places:
@@ -638,6 +644,7 @@ class Placement:
                 member.ephemeral,
                 peer not in chosen,
                 not selects(member, record),
+                member.crowded,
             )
 
         weights = {peer: push_weight(member).value for peer, member in pool.items()}

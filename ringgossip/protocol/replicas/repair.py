@@ -292,6 +292,9 @@ class Repair:
                 out += self._placement.offer(item.record, missing, item.tried, insist=True, linked=True)
             elif urgent > 0:
                 out += self._placement.offer(item.record, urgent, item.tried, insist=True)
+            elif self._rules.census(item.record.kind).limiters:
+                # Any further copy of a version beyond `keep:` would be evicted again.
+                out += self._placement.offer(item.record, missing, item.tried, insist=False)
             else:
                 out += self._placement.offer(item.record, max(1, plan.fanout), item.tried, insist=False)
         return out

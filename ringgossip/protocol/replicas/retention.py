@@ -5,6 +5,10 @@ go when `step-300` arrives. But if all its holders evicted it at once, each rely
 lost. So we first request *pledges*: a holder checks its file, and promises on its own link to keep that
 verified copy for ten minutes. A holder refuses if it is leaving, or is evicting that version itself.
 
+Fifteen trainers reach their limits together. Placement's ranking orders the holders of each version
+(`Census.rank_holders`), and each requests pledges only from the first few, its *keepers*. So twelve evict it
+at once. The versions beyond its limits that a node keeps for the others are its *share*.
+
 The *guard* (`guard.py`) decides whether a removal is allowed: whether it has enough pledges, and whether the
 copy has a *claim*, which is a reason to keep it, such as a pin. This node's own publications are never
 evicted. Other removals that need pledges, such as those of `gc`, also go through `release`.
@@ -15,11 +19,14 @@ it by its 72-byte *entry*: key hash, sequence and content hash.
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from itertools import islice, takewhile
 
-from ringgossip._base.text import names_text
+from ringgossip._base.passes import Survey, Worklist
+from ringgossip._base.text import bytes_text, count_text, names_text, quoted
 from ringgossip.content.descent import Descent, descent
-from ringgossip.content.record import EPOCH, Record, unpack_record
+from ringgossip.content.record import EPOCH, ArtifactKey, Record, unpack_record
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Cause, Effect, NeedLink, Out, RemoveCopy, Send, SendPledges
@@ -28,12 +35,14 @@ from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.guard import LACKS_HOLDERS, Guard, Obstacle, Unmet, obstacle_text
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.placement import StandIn
+from ringgossip.protocol.replicas.rebalancing import Rebalancing
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 
 _SOON = 2.0  # seconds until the next scan after `keep:` changed
 _TIMEOUT = 10.0  # seconds that holders have to answer
 _MAX_PENDING = 200  # evictions waiting for pledges at one time
+_SLICE = 200  # copies that could not be evicted, and that each scan judges again although nothing has changed
 _DIALED = 3  # holders to connect to, if none is linked
 _REMEDIES: dict[Obstacle, str] = {
     Unmet.LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
@@ -53,17 +62,26 @@ class _Eviction:
     until: float
     asked: dict[PeerId, bytes]  # holder -> the entry of the stand-in that we requested it to pledge
     pledged: dict[PeerId, None] = field(default_factory=dict)
+    needs_enrolled: bool = False  # One of the pledges must be from an enrolled keeper.
 
 
 class Retention:
     """The state machine that evicts local copies and grants pledges to other peers."""
 
     def __init__(
-        self, context: Context, *, keep: KeepRules, guard: Guard, needs: Callable[[], DeliveryNeeds]
+        self,
+        context: Context,
+        *,
+        keep: KeepRules,
+        guard: Guard,
+        rebalancing: Rebalancing,
+        needs: Callable[[], DeliveryNeeds],
     ) -> None:
         self._needs = needs
         self._settings = context.settings.replicas
         self._keep = keep
+        self._rebalancing = rebalancing
+        self._me = context.me
         self._guard = guard
         self._dialing = context.dialing
         self._rules = context.rules
@@ -75,6 +93,12 @@ class Retention:
         self._leaving: dict[bytes, _Eviction] = {}  # evictions that wait for pledges, by version entry
         # Copies that the last scan could not evict -> (why, whether the scan before could not either).
         self._blocked: dict[Record, tuple[Obstacle, bool]] = {}
+        self._share: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
+        self._totals = Survey[dict[str, tuple[int, int]]]()
+        self._for_next_scan: dict[Record, None] = {}
+        self._ahead = Worklist[Record]()  # what the running scan has yet to judge
+        self._batch_at = NEVER
+        self._unanswered: dict[Record, None] = {}  # copies whose keepers have not all pledged in time
         self._scan_at = context.started_at + context.settings.replicas.evict_interval * (
             0.5 + context.rng.random()
         )
@@ -82,7 +106,26 @@ class Retention:
     def gone(self, record: Record) -> None:
         """Cancel the pending eviction of a copy that is no longer here."""
         self._leaving.pop(entry_of(record), None)
-        self._blocked.pop(record, None)
+        for table in self._blocked, self._share, self._for_next_scan, self._unanswered:
+            table.pop(record, None)
+        self._rebalancing.removed(record)
+
+    def holders_changed(self, key: ArtifactKey) -> None:
+        """Have the next scan judge the copies of an artifact again that we could not evict."""
+        for record in self._versions.held(key) if self._share or self._blocked else ():
+            if record in self._share or record in self._blocked:
+                self._for_next_scan[record] = None
+
+    def member_up(self, peer: PeerId, now: float) -> None:
+        """Judge again what we may have kept only in the place of a member that has returned."""
+        if self._share or self._blocked:
+            self._rules.rescan(now, peer)
+
+    def disk_measured(self, now: float) -> None:
+        """Scan soon if the disk is about to stop receiving, or has stopped."""
+        self._rebalancing.disk_measured()
+        if self._rules.limited_kinds and self._rules.is_crowded():
+            self._scan_at = min(self._scan_at, now + _TIMEOUT * (0.5 + self._rng.random()))
 
     def rules_changed(self, now: float) -> None:
         """Schedule an eviction scan soon, because `keep:` changed."""
@@ -97,14 +140,60 @@ class Retention:
         stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
         if not self._relies_on_keepers(removal):
             return stand_ins
-        return {peer: stand_ins[peer] for peer in self._rules.pullers(removal.record) if peer in stand_ins}
+        if removal.cause is Cause.SURPLUS:
+            keepers = self._rules.pullers(removal.record)
+        else:
+            keepers = self._keepers(removal, filter(self._dialing.linked, stand_ins))
+        return {peer: stand_ins[peer] for peer in keepers if peer in stand_ins}
 
     def _relies_on_keepers(self, removal: RemoveCopy) -> bool:
-        """Return whether many holders remove this version at once, because it is outranked.
+        """Return whether many holders may remove this version at once: it is outranked, or beyond `keep:`.
 
         They must not rely on each other, so only its keepers are asked, and their pledges are binding.
         """
-        return removal.cause is Cause.SURPLUS and bool(self._rules.census_of(removal.record).releasing)
+        is_outranked = removal.cause is Cause.SURPLUS and self._rules.census_of(removal.record).releasing
+        return bool(is_outranked) or removal.cause is Cause.KEEP
+
+    def _keepers(self, removal: RemoveCopy, holders: Iterable[PeerId]) -> list[PeerId]:
+        """Return as few of the holders that rank before us as the guard needs; all if they are too few.
+
+        If those few have failed us once, it is all of them too, so that one silent member blocks nothing.
+        """
+        before_us = self._ranked_before_us(removal.record, holders)
+
+        def are_enough(peers: Iterable[PeerId]) -> bool:
+            return self._guard.missing_for_keep(replace(removal, holders=tuple(peers))) is None
+
+        if removal.record in self._unanswered or not are_enough(before_us):
+            return before_us
+        keepers = next(filter(are_enough, (before_us[:count] for count in range(len(before_us) + 1))))
+        for peer in reversed(keepers[1:-1]):  # The first may be the enrolled one, and the last was needed.
+            if are_enough(other for other in keepers if other != peer):
+                keepers.remove(peer)
+        return keepers
+
+    def _ranked_before_us(self, record: Record, holders: Iterable[PeerId]) -> list[PeerId]:
+        """Return the holders on which we may rely, the best keeper first.
+
+        The author comes last. It counts as no copy, but may be the one lasting holder beside spot instances.
+        """
+        members = list(filter(None, map(self._rules.candidate, (*holders, self._me))))
+        replicas = [member for member in members if member.name != record.origin]
+        incumbents = () if self._guard.needs_exact(record) else self._placement.incumbents(record)
+        # A member that has only been offered the version is ranked as if it had it.
+        incumbents = (*((member.peer, record.sequence) for member in replicas), *incumbents)
+        census = self._rules.census_beyond_keep(record)
+        ranked = [
+            member.peer
+            for member in census.rank_holders(record.key.hash, record.origin, replicas, incumbents)
+        ]
+        authors = [member.peer for member in members if member.name == record.origin]
+        return [*takewhile(lambda peer: peer != self._me, ranked), *authors]
+
+    def _has_enrolled_keeper(self, record: Record, peers: Iterable[PeerId]) -> bool:
+        return any(
+            member.enrolled and member.name != record.origin for member in self._placement.staying(peers)
+        )
 
     def _obstacle(self, removal: RemoveCopy, pledged: Iterable[PeerId], now: float) -> Obstacle | None:
         """Return what would still prevent a removal if these peers had pledged; None if nothing."""
@@ -140,6 +229,8 @@ class Retention:
         eviction = self._leaving.get(entry)
         if eviction is None or eviction.removal != removal or now >= eviction.until:
             eviction = self._leaving[entry] = _Eviction(removal, until=now + _TIMEOUT, asked={})
+        if removal.cause is Cause.KEEP and self._rules.myself().enrolled:
+            eviction.needs_enrolled = self._has_enrolled_keeper(removal.record, stand_ins)
         # These two causes remove backup copies, which we hold only for others. They need no *binding* pledge,
         # only a confirmation that the stand-in exists now. A binding one would stop a trainer from updating
         # its copy of a database in place, so it would fall behind whenever another node drops a backup copy.
@@ -170,34 +261,98 @@ class Retention:
         for entry, eviction in list(self._leaving.items()):
             if now >= eviction.until:
                 del self._leaving[entry]
-        if now < self._scan_at:
-            return []
-        # Jitter: two nodes that always scanned at the same moment would always refuse each other.
+                self._unanswered[eviction.removal.record] = None
+        out = self._begin_scan(now) if now >= self._scan_at else []
+        if self._ahead and now >= self._batch_at:
+            self._batch_at = now + self._settings.scan_pause
+            for record in self._ahead.take(max(0, _MAX_PENDING - len(self._leaving))):
+                out += self._judge(record, now)
+        return out
+
+    def _begin_scan(self, now: float) -> Out:
+        """Queue the copies that newly exceed the rules, or whose holders have changed, and a few others."""
+        # Jitter: a peer before 0.10.0 that always scanned at the same moment would always refuse us.
         self._scan_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
         self._keep.tick(now)
-        if self._keep.recheck_skipped():
-            self._rules.rescan(now)
-        out = self._keep.persist()
         self._needs().forget_idle(now)
-        # Spare the logs and databases that we deliver to a user's folder, while we expect them to grow again.
-        growing = self._needs().growing(now)
-        blocked_before, self._blocked = self._blocked, {}
-        for record, reason in self._exceeding_rules():
-            if len(self._leaving) >= _MAX_PENDING:
-                break
-            if claims := self._guard.claims(record, now) & _NEEDS_USER:
-                self._blocked[record] = next(iter(claims)), record in blocked_before
-                continue
-            if record.key in growing:
-                continue
-            if entry_of(record) not in self._leaving:
-                out += self.release(RemoveCopy(record, Cause.KEEP, reason), now)
-            # For `problems`: would there be too few pledges even if every other holder gave one?
-            at_best = RemoveCopy(record, Cause.KEEP, reason, tuple(self._guard.other_holders(record)))
-            obstacle = self._guard.obstacle(at_best, now)
-            if obstacle is not None and obstacle in LACKS_HOLDERS:
-                self._blocked[record] = obstacle, record in blocked_before
+        out, share = self._keep.persist(), list(islice(self._share, _SLICE))
+        if not self._ahead:  # Otherwise the evictions that are still to come may make enough room.
+            out += self._rebalancing.offer(share, self._would_relieve)
+        changed, self._for_next_scan = self._for_next_scan, {}
+        self._ahead.extend((*self._keep.take_exceeding(), *changed, *islice(self._blocked, _SLICE), *share))
+        self._batch_at = now
         return out
+
+    def _would_relieve(self, record: Record, peer: PeerId) -> bool:
+        """Return whether we could evict a copy if one more peer held it, and only then."""
+        keepers = self._ranked_before_us(record, [*self._guard.other_holders(record), peer])
+        with_peer = RemoveCopy(record, Cause.KEEP, "", tuple(keepers))
+        without = replace(with_peer, holders=tuple(keeper for keeper in keepers if keeper != peer))
+        return not self._guard.missing_for_keep(with_peer) and bool(self._guard.missing_for_keep(without))
+
+    def _judge(self, record: Record, now: float) -> Out:
+        """Start to evict a copy that exceeds the rules, or note why it stays."""
+        was_blocked = self._blocked.pop(record, None) is not None
+        self._share.pop(record, None)
+        if not (reason := self._keep.reason_to_evict(record)):
+            return []
+        removal = RemoveCopy(record, Cause.KEEP, reason)
+        if claims := self._guard.claims(record, now) & _NEEDS_USER:
+            self._blocked[record] = next(iter(claims)), was_blocked
+            self._for_next_scan[record] = None
+        elif self._needs().is_growing(record.key, now):
+            self._for_next_scan[record] = None  # Without a replica, its next version would come whole.
+        elif self._is_our_share(removal) or self._rebalancing.keeps_returning(record, now):
+            self._share[record] = None
+        elif (obstacle := self._obstacle(removal, self._guard.other_holders(record), now)) in LACKS_HOLDERS:
+            self._blocked[record] = obstacle, was_blocked
+            return self._try_release(removal, now)  # Holders of unknown later versions may still pledge.
+        else:
+            self._for_next_scan[record] = None  # A claim may be in the way, or a keeper may refuse.
+            return self._try_release(removal, now)
+        return []
+
+    def _try_release(self, removal: RemoveCopy, now: float) -> Out:
+        return [] if entry_of(removal.record) in self._leaving else self.release(removal, now)
+
+    def _is_our_share(self, removal: RemoveCopy) -> bool:
+        """Return whether we are a keeper of a version that another node with a limit need not hold.
+
+        If every such node has to hold it, `keep:` has no effect, which is worth a warning.
+        """
+        record = removal.record
+        holders = self._placement.stand_ins(record, self._guard.needs_exact(record))
+        before_us = self._ranked_before_us(record, holders)
+        if not self._guard.missing_for_keep(replace(removal, holders=tuple(before_us))):
+            return False
+        others = dict.fromkeys((*holders, *sorted(self._rules.census(record.kind).limiters)))
+        return not self._guard.missing_for_keep(replace(removal, holders=tuple(others)))
+
+    def has_share(self) -> bool:
+        """Return whether this node is a keeper of any version beyond its limits."""
+        return bool(self._share)
+
+    def notes(self, now: float) -> list[Problem]:
+        """Return for each kind how much `keep:` leaves to other nodes, and how large our share is."""
+        totals = self._totals.get(self._add_up_share, count=len(self._share), now=now)
+        found = []
+        for kind, away in self._keep.kept_away(now).items():
+            count, size = totals.get(kind, (0, 0))
+            text = f"`keep:` leaves {count_text(away, 'older file')} of {kind} to other nodes"
+            if count:
+                text += f", and this node keeps {count:,} ({bytes_text(size)}) beyond its limit as its share"
+            if count or (away and KINDS[kind].has_games):
+                found.append(
+                    problem("keep_reached", text, f"`ringgossip wait {quoted(kind)} NAME` fetches one")
+                )
+        return found
+
+    def _add_up_share(self) -> dict[str, tuple[int, int]]:
+        totals: dict[str, tuple[int, int]] = {}
+        for record in self._share:
+            count, size = totals.get(record.kind, (0, 0))
+            totals[record.kind] = count + 1, size + record.size
+        return totals
 
     def problems(self) -> list[Problem]:
         """Return a problem for each obstacle that has kept `keep:` from evicting copies in two scans.
@@ -215,7 +370,7 @@ class Retention:
                 "keep_blocked",
                 f"`keep:` cannot evict {names_text([record.key.text for record in records])}: "
                 f"{obstacle_text(obstacle)}",
-                _REMEDIES.get(obstacle) or self._remedy(records),
+                _REMEDIES.get(obstacle) or self._remedy(records[:_SLICE]),
             )
             for obstacle, records in blocked.items()
         ]
@@ -229,29 +384,13 @@ class Retention:
             "`retention:`; its author, leaving nodes and the bucket do not count"
         )
 
-    def _exceeding_rules(self) -> list[tuple[Record, str]]:
-        """Return the copies that exceed a `keep:` rule and that no peer is downloading, each with the reason.
-
-        Older versions kept next to a newer one (`name@sequence`) count like any other; otherwise one origin
-        could fill every disk with them. To evict one, other holders must pledge that exact version.
-        """
-        kinds = {rule.kind for rule in self._rules.settings.keep}
-        held = [*self._versions.all_visible(), *self._versions.kept()] if kinds else []
-        held = [
-            record for record in held if record.kind in kinds and not self._serving.is_pulled(record.root)
-        ]
-        found: dict[Record, str] = {}
-        for rule in self._rules.settings.keep:
-            found = dict(self._keep.beyond(rule, held)) | found
-        return list(found.items())
-
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         if not self._rules.settings.keep:
             return NEVER
-        if not self._leaving:
-            return self._scan_at
-        return min(self._scan_at, *(eviction.until for eviction in self._leaving.values()))
+        can_go_on = self._ahead and len(self._leaving) < _MAX_PENDING
+        due = min(self._scan_at, self._batch_at) if can_go_on else self._scan_at
+        return min([due, *(eviction.until for eviction in self._leaving.values())])
 
     # --- messages -----------------------------------------------------------------------------------
 
@@ -359,6 +498,8 @@ class Retention:
             if eviction.asked.get(sender) == entry and now < eviction.until:
                 eviction.pledged[sender] = None
                 removal = replace(eviction.removal, holders=tuple(eviction.pledged))
+                if eviction.needs_enrolled and not self._has_enrolled_keeper(removal.record, removal.holders):
+                    continue
                 out += [] if self._guard.obstacle(removal, now) else [removal]
         return out
 

@@ -36,7 +36,7 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Evict, Out, Restored, Tell
 from ringgossip.protocol.policy.quotas import Account, charge_of
-from ringgossip.protocol.replicas.keep_rules import counts_toward_newest
+from ringgossip.protocol.replicas.keep_window import counts_toward_newest
 from ringgossip.protocol.replicas.trash_order import EndedSave, Limit, beyond
 from ringgossip.protocol.replicas.undo import ENDED_TOGETHER, WEEK
 
@@ -365,7 +365,8 @@ class Trash:
         With `newest: 5` and three models in the inventory, the trash may have two more.
         """
         reason = "`keep:` leaves no room for it"
-        for rule in self._rules.settings.keep:
+        kinds = {record.kind for record in self.records()}
+        for rule in (rule for rule in self._rules.settings.keep if rule.kind in kinds):
             of_kind = (record for record in self._context.inventory.versions() if record.kind == rule.kind)
             held = [
                 record for record in of_kind if record not in self and record.origin != self._context.name

@@ -253,12 +253,12 @@ class Undo:
 
     def _kinds_beyond_keep(self, copies: list[Record], displaced: set[Record]) -> set[str]:
         """Return the kinds whose `keep:` is exceeded if undo copies count too."""
-        rules = self._rules.settings.keep
-        if not rules:
+        kinds = {rule.kind for rule in self._rules.settings.keep} & {record.kind for record in copies}
+        if not kinds:
             return set()
         held = dict.fromkeys((*self._versions.all_visible(), *self._versions.kept(), *copies))
         staying = [record for record in held if record not in displaced]
-        return {rule.kind for rule in rules if self._keep.beyond(rule, staying)}
+        return {kind for kind in kinds if self._keep.is_exceeded_by(kind, staying)}
 
     def _largest_failed_download(self) -> int:
         failed = self._context.transfer.progress.refused()

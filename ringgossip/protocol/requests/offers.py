@@ -20,6 +20,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.replicas.rebalancing import Rebalancing
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted
@@ -157,7 +158,13 @@ class Offers:
     """The state machine that sends pending offers and answers incoming ones."""
 
     def __init__(
-        self, *, context: Context, authorship: Authorship, fetching: Fetching, pending_offers: PendingOffers
+        self,
+        *,
+        context: Context,
+        authorship: Authorship,
+        fetching: Fetching,
+        pending_offers: PendingOffers,
+        rebalancing: Rebalancing,
     ) -> None:
         self._name = context.name
         self._catalog = context.catalog
@@ -169,6 +176,7 @@ class Offers:
         self._placement = context.placement
         self._transfer = context.transfer
         self._fetching = fetching
+        self._rebalancing = rebalancing
         self._pending_offers = pending_offers
         # Key hash -> an offer that arrived before its record.
         self._early: dict[bytes, tuple[bytes, PeerId, Offer, TokenBucket | None]] = {}
@@ -210,9 +218,12 @@ class Offers:
         now: float,
     ) -> tuple[str, Out]:
         """Accept or refuse one offered version, and start pulling it if accepted."""
+        is_here = self._placement.held_sequence(record.key) >= record.sequence
+        if not is_here and not self._rebalancing.accepts(record, offer, now):
+            return "not_wanted", []
         if offer.asked:
             code, out = self._fetching.fetch(record, offer.priority, limit, now, offer.backup)
-        elif self._placement.held_sequence(record.key) >= record.sequence:
+        elif is_here:
             code, out = "present", []
         else:
             # An automatic offer means that the version is under-replicated, which overrides eviction.

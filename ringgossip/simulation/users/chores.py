@@ -148,5 +148,5 @@ class Chores:
             {name: core.query.counting(Slot("models", "", name)) for name in names},
             self.collected if spec.rules.collects else None,
             explains_expiry="expiry_blocked" in codes,
-            explains_keep="keep_blocked" in codes,
+            explains_keep="keep_blocked" in codes or ("keep_reached" in codes and core.query.has_share()),
         )

@@ -188,9 +188,9 @@ def test_extract_is_not_delivered():
 
 
 def test_extract_displaces_no_database_from_newest():
-    node = Holder(retention=(RetentionRule(kind="games", newest=1),))
+    node = Holder(retention=(RetentionRule(kind="games", newest=1),), keep=(Keep(kind="games", newest=1),))
     assert not node.m.retention_rules.will_expire(node.extract().key, Life())
-    assert not node.m.keep.beyond(Keep(kind="games", newest=1), [node.third, node.extract("lasting")])
+    assert not node.m.keep.is_exceeded_by("games", [node.third, node.extract("lasting")])
 
 
 @pytest.mark.parametrize(("by", "is_spared"), [("spot", True), ("author", False)])

@@ -239,10 +239,11 @@ def test_unsolicited_pledge_is_ignored() -> None:
     asked = [effect.to for effect in out if isinstance(effect, Send)]
     assert asked
     leaving = next(iter(machine._leaving.values()))
-    del leaving.asked[core(world, 3).me]  # as if it had never confirmed a copy
+    [keeper] = leaving.asked
+    [other] = {core(world, 2).me, core(world, 3).me} - {keeper}
     pledge = Pledged(entry_of(leaving.removal.record), granted=True)
-    assert machine.receive(pledge, core(world, 3).me, node.clock() + 4.1) == []
-    assert machine.receive(pledge, core(world, 2).me, node.clock() + 4.1) != []
+    assert machine.receive(pledge, other, node.clock() + 4.1) == []
+    assert machine.receive(pledge, keeper, node.clock() + 4.1) != []
 
 
 def test_eviction_flags_have_their_own_larger_limit(monkeypatch: MonkeyPatch) -> None:
