@@ -84,6 +84,7 @@ CODES: Final = {
     "protection_dropped": WARNING,
     "many_artifacts": WARNING,
     "names_running_out": WARNING,
+    "token_filling": WARNING,
     "single_relay": WARNING,
     "https_port_closed": WARNING,
     "status_port_open": WARNING,

@@ -4,23 +4,25 @@ The file may also be a `distributed_hosts.yaml`, read from the point of view of 
 prints the equivalent node.yaml.
 """
 
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 import click
 
 from ringgossip._base.paths import exists, is_dir
+from ringgossip._base.text import bytes_text
 from ringgossip.cli.last_start import with_last_flags
 from ringgossip.cli.options import beside_options, config_option, json_option, local_client
 from ringgossip.cli.output import emit, note, table
 from ringgossip.config import Knob, PeerConfig, knobs, load_config
 from ringgossip.config.environment import existing_config
 from ringgossip.config.proxy import Proxy
-from ringgossip.errors import ConfigError, CredentialsError, OperationFailed
+from ringgossip.errors import ConfigError, CredentialsError, OperationFailed, UsageError
 from ringgossip.filters import Filter
 from ringgossip.identity import Address
 
@@ -31,6 +33,9 @@ _origin_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.optio
     is_flag=True,
     help="Also show where each value comes from: the file, the environment or the default.",
 )
+
+if TYPE_CHECKING:
+    from ringgossip.config.hosts_file.deriving import NodeRules
 
 
 @click.group("config", invoke_without_command=True)
@@ -133,9 +138,9 @@ def import_hosts(
         cluster = Credentials.load(Path(credentials), extendable=True).cluster
     elif cluster is None:
         examples.insert(0, "cluster")
-    text = node_yaml(
-        found, cluster or "ringrift", data or "/data/ringgossip", credentials or "/etc/ringgossip", folders
-    )
+    data = data or "/data/ringgossip"
+    keep = _keep_for_disk(found, Path(data))
+    text = node_yaml(found, cluster or "ringrift", data, credentials or "/etc/ringgossip", folders, keep)
     notices = [f"{found.file}: {notice}" for notice in found.notices]
     shown = {
         "file": str(hosts_file),
@@ -152,6 +157,26 @@ def import_hosts(
             note("no file is published until you uncomment `share:` in the output, or add --folders")
         if examples:
             note(f"{', '.join(examples)}: not in {found.file}; what is printed is an example, change it")
+
+
+def _keep_for_disk(node: "NodeRules", data: Path) -> str:
+    """Return the `keep:` for games that suits the disk of `data` on this machine; empty if unknown."""
+    from ringgossip.config.settings import DiskRules
+    from ringgossip.protocol.policy.capacity import keep_line, room_for_replicas
+    from ringgossip.storage.files.disk import disk_use
+
+    data = Path(os.path.expanduser(data)).absolute()  # noqa: PTH111 (`Path` raises for an unknown user)
+    use = disk_use(next(filter(exists, (data, *data.parents))))
+    if use is None or not use.is_plausible:
+        return ""
+    limits = {
+        one.key.removeprefix("disk."): one.value for one in node.settings if one.key.startswith("disk.")
+    }
+    try:
+        line = keep_line("games", room_for_replicas(use, DiskRules(**limits), held=0))
+    except UsageError:
+        return ""  # `config check` reports limits that contradict each other.
+    return line and f"{line}  # for the {bytes_text(use.free)} that were free where this was imported"
 
 
 def _bucket_notices(config: PeerConfig) -> list[str]:

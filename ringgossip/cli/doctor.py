@@ -231,8 +231,14 @@ def check_disk(config: PeerConfig) -> list[Finding]:
     if use is None:
         return [unknown("disk", f"the file system of {above} does not report its usage")]
     text = f"{bytes_text(use.free)} free, {use.share:.0%} used"
+    if use.inodes is not None:
+        text += f"; {use.inodes.text}"
     if use.free < rules.floor_bytes:
         return [wrong("disk", f"{text}: nothing is received", "free space, or lower `disk: {floor_bytes}`")]
+    if use.lacks_inodes():
+        return [
+            wrong("disk", f"{text}: no games or npz are received", "delete small files that you can spare")
+        ]
     if disk_stops(False, use, rules):
         return [wrong("disk", f"{text}: no games or npz are received", "free space, or change `disk:`")]
     return [well("disk", text)]

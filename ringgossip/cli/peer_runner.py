@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     import trio
 
+    from ringgossip.cli.event_summary import EventSummary
     from ringgossip.config import PeerConfig
     from ringgossip.node.event_listeners import Listener
     from ringgossip.node.joining import Joining
@@ -199,19 +200,22 @@ class _PeerRunner:
         import trio
 
         from ringgossip._base.scheduling import tune_for_peer
+        from ringgossip.cli.event_summary import EventSummary
         from ringgossip.service.host import open_peer
 
         tune_for_peer()
+        summary = EventSummary()
         async with (
             open_peer(self._config, embedded=False, more_calls=self._stop_requests.calls) as peer,
-            peer.listen_for_log() as events,
+            peer.listen_for_log(selects=lambda _: self._as_json) as events,
+            peer.listen_for_log(selects=None if self._verbose else summary.passes) as news,
         ):
             if not self._ready:
                 self._opened(peer)
             self._ready = True
             async with trio.open_nursery() as nursery:
                 self._announce(peer)
-                nursery.start_soon(self._write_events, events)
+                nursery.start_soon(self._write_events, events, news, summary)
                 nursery.start_soon(self._reload, peer)
                 nursery.start_soon(self._warn_if_alone, peer)
                 await self._await_stop_or_token(peer)
@@ -224,6 +228,7 @@ class _PeerRunner:
                     await self._hand_over(peer)
                 # Flush the pending events, but do not block on a reader that has stopped.
                 events.close()
+                news.close()
                 with trio.move_on_after(_FLUSH_TIMEOUT):
                     await self._events_written.wait()
                 nursery.cancel_scope.cancel()
@@ -292,16 +297,38 @@ class _PeerRunner:
         else:
             self._journal.write(say, f"ready: {peer.name} at {peer.address}, data in {data}")
 
-    async def _write_events(self, events: "Listener") -> None:
-        """Write events as they arrive, from a thread because the reader may be slow."""
+    async def _write_events(self, events: "Listener", news: "Listener", summary: "EventSummary") -> None:
+        """Print `events` and log `news` as they arrive, from threads because the readers may be slow."""
         import trio
 
-        from ringgossip.cli.event_text import is_news, level, sentence
-
-        async for event in events:
-            if self._as_json:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._log_news, news, summary)
+            async for event in events:
                 await trio.to_thread.run_sync(try_write, print_json, event.as_dict(), abandon_on_cancel=True)
-            if self._verbose or is_news(event):
-                tell = partial(self._journal.tell, sentence(event), level(event), **event.as_dict())
-                await trio.to_thread.run_sync(tell, abandon_on_cancel=True)
         self._events_written.set()
+
+    async def _log_news(self, news: "Listener", summary: "EventSummary") -> None:
+        import trio
+
+        from ringgossip.cli.event_summary import INTERVAL
+        from ringgossip.cli.event_text import level, sentence
+
+        async def log(text: str, level: str, fields: Mapping[str, Any]) -> None:
+            tell = partial(self._journal.tell, text, level, **fields)
+            await trio.to_thread.run_sync(tell, abandon_on_cancel=True)
+
+        async def log_summaries() -> None:
+            while True:
+                with trio.move_on_after(INTERVAL) as interval:
+                    await has_ended.wait()
+                for line in summary.take():
+                    await log(*line)
+                if not interval.cancelled_caught:
+                    return
+
+        has_ended = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(log_summaries)
+            async for event in news:
+                await log(sentence(event), level(event), event.as_dict())
+            has_ended.set()

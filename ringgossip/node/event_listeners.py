@@ -14,11 +14,15 @@ from ringgossip.events import Event, EventsMissed
 MAX_WAITING = 1000
 _CHECKPOINT_EVERY = 64
 
+Selects = Callable[[Event], bool]
+
 
 class Listener:
     """An async iterator of events. It ends when the peer stops."""
 
-    def __init__(self, most: int = MAX_WAITING) -> None:
+    def __init__(self, most: int = MAX_WAITING, selects: Selects | None = None) -> None:
+        """Events that `selects` rejects take no room in the queue, so a flood of them displaces nothing."""
+        self._selects = selects
         self._most = most
         self.on_taken: Callable[[Event], None] = lambda _: None  # is called before each event is yielded
         self._events: deque[Event] = deque()
@@ -28,6 +32,8 @@ class Listener:
 
     def put(self, event: Event) -> None:
         """Queue an event without blocking."""
+        if self._selects is not None and not self._selects(event):
+            return
         if len(self._events) >= self._most:
             self._events.popleft()
             self._missed += 1
@@ -88,9 +94,9 @@ class EventBus:
             self._changed.set()
             self._changed = None
 
-    def add(self, opening: bool = False) -> Listener:
+    def add(self, opening: bool = False, selects: Selects | None = None) -> Listener:
         """Return a new listener; `remove` it when done. With `opening`, it also gets the startup events."""
-        listener = Listener()
+        listener = Listener(selects=selects)
         for event in self._opening if opening else ():
             listener.put(event)
         self._listeners.append(listener)

@@ -22,7 +22,14 @@ from ringgossip.config.settings import DiskRules
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.policy.eligibility import disk_stops
-from ringgossip.storage.files.disk import NoRoom, disk_use, free_bytes, store_error, sync_folder
+from ringgossip.storage.files.disk import (
+    NoRoom,
+    disk_use,
+    free_bytes,
+    require_inodes,
+    store_error,
+    sync_folder,
+)
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.index.connection import is_index
 
@@ -407,6 +414,13 @@ class Space:
             f"no room for {size} bytes below {self.folder}: {max(0, room)} can be used, "
             f"{self.min_free_bytes} must stay free; free some space (it will be retried)"
         )
+
+    def require_inodes(self, *, is_essential: bool) -> None:
+        """Raise `NoRoom` if another download would take too many of the reserved inodes."""
+        try:
+            require_inodes(self.folder, is_essential=is_essential, under_way=len(self._promised))
+        except OSError as error:
+            raise NoRoom(f"no room below {self.folder}: {error.strerror} (it will be retried)") from None
 
     def request(self, size: int) -> bool:
         """Ask the history to make way for `size` bytes; return whether it will. Raises `OSError`.

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 from facts import Saying
 
+from ringgossip._base import disks
 from ringgossip.cli import main
+from ringgossip.config import load_config
 
 Captured = pytest.CaptureFixture[str]
 
@@ -61,3 +63,16 @@ def test_a_node_must_be_named(hosts: str, capsys: Captured) -> None:
     assert "--node NAME" in capsys.readouterr().err
     assert main(["config", "import", hosts, "--node", "gpu-9"]) == 2
     assert "there is no host 'gpu-9'" in capsys.readouterr().err
+
+
+def test_limits_for_games_are_comments_that_suit_the_disk(
+    tmp_path: Path, hosts: str, capsys: Captured
+) -> None:
+    with disks.limited(lambda *_: disks.Usage(total=300 * 10**9, used=30 * 10**9, free=270 * 10**9)):
+        assert main(["config", "import", hosts, "--node", "gpu-1", "--folders"]) == 0
+    printed, path = capsys.readouterr().out, tmp_path / "node.yaml"
+    path.write_text(printed)
+    assert load_config(path, {}).keep == load_config(path, {}).retention == ()
+    path.write_text(printed.replace("# keep:", "keep:").replace("# retention:", "retention:"))
+    config = load_config(path, {})
+    assert (config.keep[0].bytes, config.retention[0].seconds) == (50 * 10**9, 90 * 86400)

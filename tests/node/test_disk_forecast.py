@@ -50,3 +50,9 @@ def test_no_warning(used: Callable[[float], float]) -> None:
 def test_no_estimate_from_one_sample() -> None:
     empty = {"growth_bytes_per_day": None, "limit_in_seconds": None}
     assert forecast(lambda _: 800, hours=0).to_json(RULES) == empty
+
+
+def test_line_to_paste_has_a_third_of_the_room_until_a_rule_is_set() -> None:
+    found = forecast(lambda hour: 660 + hour * 80 / 24, "games")  # It resumes at 800 GB.
+    assert "`keep: [{kind: games, bytes: 260 GB}]`" in found.problems(RULES)[0].remedy
+    assert "keep: [" not in found.problems(RULES, limited={"games"})[0].remedy

@@ -608,3 +608,10 @@ def test_unmatched_files_are_reported_once_and_again_when_doubled(
     (tmp_path / "d.ptj").unlink()
     assert folder.scan() is None
     assert len(by_folder([*rules, ShareFolder(kind="npz", folder=tmp_path / "other")])) == 2
+
+
+def test_own_names_forget_what_is_archived() -> None:
+    names = OwnNames(is_archived=lambda kind, name: name.startswith("job"))
+    for name in "Best", *(f"job-{number}/games.db" for number in range(100)):
+        names.add("games", name)
+    assert len(names._at) + len(names._below) < 6 and list(names.rivals("games", "best")) == ["Best"]

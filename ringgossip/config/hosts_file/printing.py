@@ -13,14 +13,21 @@ from ringgossip.kinds import KINDS
 
 _BARE = re.compile(r"[A-Za-z][A-Za-z0-9._/-]*\Z")
 _GUESSED = frozenset({"yes", "no", "true", "false", "on", "off", "null"})
+_EXAMPLE = "keep: [{kind: games, bytes: 100 GB}]  # an example: `ringgossip status` gives this host's figure"
 
 
 def node_yaml(
-    node: NodeRules, cluster: str, data: Path | str, credentials: Path | str, folders: bool = False
+    node: NodeRules,
+    cluster: str,
+    data: Path | str,
+    credentials: Path | str,
+    folders: bool = False,
+    keep: str = "",
 ) -> str:
     """Return the text of the node.yaml. It starts with the keys that a hosts file cannot provide.
 
-    The suggested `share:` and `deliver:` are comments, unless `folders` is true.
+    The suggested `share:` and `deliver:` are comments, unless `folders` is true. The line `keep`, and
+    `retention:`, always are.
     """
     lines = [f"# {node.file} as node {node.node} understands it. Bytes and seconds are the units."]
     for key, value, why in (
@@ -36,6 +43,7 @@ def node_yaml(
             lines.append(f"{top}:")
         block = top
         lines += _entry_lines(f"  {inner}" if inner else top, setting, node.file)
+    lines += _limits_of_games(node, keep or _EXAMPLE)
     if node.suggestions and not folders:
         lines.append(
             "# No file is published or delivered until you check and uncomment these, or use --folders:"
@@ -47,6 +55,21 @@ def node_yaml(
     for notice in node.notices:
         lines.append(f"# notice: {notice}")
     return "\n".join(lines) + "\n"
+
+
+def _limits_of_games(node: NodeRules, keep: str) -> Iterable[str]:
+    with_games = {
+        setting.key
+        for setting in node.suggestions
+        if setting.key != "want" and any(entry["kind"] == "games" for entry in setting.value)
+    }
+    if "deliver" in with_games:
+        yield "# Before the games outgrow this disk, uncomment this on all trainers. Each then reads only the"
+        yield "# newest games and its share of the older ones: see `ringgossip help capacity`."
+        yield f"# {keep}"
+    if "share" in with_games:
+        yield "# This deletes all replicas of this host's games for good, 90 days after their last change:"
+        yield "# retention: [{kind: games, seconds: 90d}]"
 
 
 def _entry_lines(key: str, setting: Setting, file: str) -> Iterable[str]:

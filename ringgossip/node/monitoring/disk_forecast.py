@@ -2,7 +2,7 @@
 
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from itertools import pairwise
 from statistics import median
 from typing import Any, Final, NamedTuple
@@ -15,6 +15,7 @@ from ringgossip.config.settings import DiskRules
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol.policy.capacity import keep_line, room_for_replicas
 from ringgossip.protocol.policy.eligibility import disk_stops
 
 INTERVAL: Final = 60.0
@@ -27,6 +28,7 @@ class _Sample(NamedTuple):
     time: float
     disk: DiskUse
     held: Mapping[str, int]  # Bytes of artifacts stored on this node, by kind.
+    replicas: Mapping[str, int]  # The same without its own, which `keep:` does not limit.
 
 
 class DiskForecast:
@@ -35,9 +37,11 @@ class DiskForecast:
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque(maxlen=_WINDOW)
 
-    def add(self, now: float, disk: DiskUse, held: Mapping[str, int]) -> None:
-        """Record how full the disk is, and how many bytes of each kind are held."""
-        self._samples.append(_Sample(now, disk, held))
+    def add(
+        self, now: float, disk: DiskUse, held: Mapping[str, int], replicas: Mapping[str, int] | None = None
+    ) -> None:
+        """Record the usage, and how many bytes of each kind are held, by default as replicas."""
+        self._samples.append(_Sample(now, disk, held, held if replicas is None else replicas))
 
     def growth(self) -> float | None:
         """Return bytes per second; None while there are too few samples.
@@ -61,27 +65,27 @@ class DiskForecast:
 
         return bisect_left(range(disk.free), True, key=stops) / growth
 
-    def problems(self, rules: DiskRules) -> list[Problem]:
-        """Return a warning if the limit is less than three days away. The health check covers a full disk."""
+    def problems(self, rules: DiskRules, limited: Container[str] = ()) -> list[Problem]:
+        """Return a warning if the limit is less than three days away. The health check covers a full disk.
+
+        `limited` are the kinds that have a `keep:` rule already.
+        """
         left = self.seconds_left(rules)
         if not left or left > HORIZON:
             return []
         rate, when = bytes_text(int(86400 * (self.growth() or 0))), estimate_text(left)
         text = f"the disk grows by {rate} a day and reaches its limit in {when}"
-        return [problem("disk_filling", text, self._advice())]
+        return [problem("disk_filling", text, self._advice(rules, limited))]
 
-    def _advice(self) -> str:
+    def _advice(self, rules: DiskRules, limited: Container[str]) -> str:
         first, last = self._samples[0], self._samples[-1]
         grown = Counter(last.held)
         grown.subtract(first.held)
         if not grown or 2 * grown.total() < last.disk.used - first.disk.used:
             return "most of the growth is not artifacts: `ringgossip gc --dry-run` shows what takes the space"
         [(kind, _)] = grown.most_common(1)
-        rule = "seconds: 2592000" if KINDS[kind].live else "newest: 3"
-        return (
-            f"{kind} grow most: set a rule such as `retention: [{{kind: {kind}, {rule}}}]` where they are "
-            f"published, or `keep: [{{kind: {kind}, bytes: SIZE}}]` here if enough other nodes hold them"
-        )
+        room = room_for_replicas(last.disk, rules, last.replicas.get(kind, 0))
+        return f"{kind} grow most: {_rules_to_paste(kind, room, limited)}"
 
     def to_json(self, rules: DiskRules) -> dict[str, Any]:
         """Return what `status --json` shows."""
@@ -90,9 +94,42 @@ class DiskForecast:
         return {"growth_bytes_per_day": per_day, "limit_in_seconds": self.seconds_left(rules)}
 
 
+def _rules_to_paste(kind: str, room: int, limited: Container[str]) -> str:
+    rule = "seconds: 2592000" if KINDS[kind].live else "newest: 3"
+    end = f"delete old ones for good with `retention: [{{kind: {kind}, {rule}}}]` where they are published"
+    if kind in limited:
+        return f"lower the limit of `keep:`, add a node that wants them, or {end}"
+    if not (line := keep_line(kind, room)):
+        return end
+    return (
+        f"put `{line}` into node.yaml here, so that the nodes with such a rule share the old ones "
+        f"(see `ringgossip help capacity`), or {end}"
+    )
+
+
+def with_disk_advice(found: Problem, engine: Engine) -> Problem:
+    """Add to the problem of a full disk what is short, and the rule that would make room."""
+    query, config = engine.core.query, engine.config
+    if found.code != "disk_limit" or (disk := query.disk()) is None:
+        return found
+    if disk.inodes is not None and disk.lacks_inodes(2):
+        remedy = (
+            f"delete files until {2 * disk.inodes.reserve:,} are free, "
+            "or limit their number with `newest` in `keep:`"
+        )
+        return found._replace(text=f"{found.text}: {disk.inodes.text}", remedy=remedy)
+    for kind, held in query.replica_bytes().most_common(1):
+        if room := room_for_replicas(disk, config.disk, held):
+            advice = _rules_to_paste(kind, room, {rule.kind for rule in config.keep})
+            return found._replace(remedy=f"{found.remedy}; {kind} take {bytes_text(held)}: {advice}")
+    return found
+
+
 async def sample_disk(forecast: DiskForecast, engine: Engine) -> None:
     """Add a sample to `forecast` every `INTERVAL` seconds, until cancelled."""
     while True:
         if (disk := engine.core.query.disk()) is not None:
-            forecast.add(trio.current_time(), disk, engine.core.query.held_bytes())
+            forecast.add(
+                trio.current_time(), disk, engine.core.query.held_bytes(), engine.core.query.replica_bytes()
+            )
         await trio.sleep(INTERVAL)

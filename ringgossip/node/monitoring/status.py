@@ -25,12 +25,12 @@ from ringgossip.node.collecting import Collector
 from ringgossip.node.continued_games import ContinuedGames
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
-from ringgossip.node.event_listeners import Listener
+from ringgossip.node.event_listeners import Listener, Selects
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
 from ringgossip.node.monitoring.artifact_counts import ArtifactCounts
-from ringgossip.node.monitoring.disk_forecast import DiskForecast
+from ringgossip.node.monitoring.disk_forecast import DiskForecast, with_disk_advice
 from ringgossip.node.monitoring.gauges import gauges_of
 from ringgossip.node.monitoring.health import Facts, Watch, health_of, problems_in, summary_of
 from ringgossip.node.monitoring.lag import NodeLag
@@ -250,7 +250,7 @@ class Monitor:
                 for old in self._fixed
                 if old.code != "disk_size_unknown" or not self.config.disk.size_bytes
             ),
-            *problems_in(facts),
+            *(with_disk_advice(found, engine) for found in problems_in(facts)),
             *self.first_contact.problems(),
             *core.query.problems(now),
             *membership_problems(core, wall, now),
@@ -266,7 +266,7 @@ class Monitor:
             *self.overlays.problems(),
             *written_replicas(engine),
             *deleted_games_of_written_replicas(engine),
-            *self.forecast.problems(self.config.disk),
+            *self.forecast.problems(self.config.disk, {rule.kind for rule in self.config.keep}),
         ]
         if engine.closed:
             found.append(problem("stopped", "stopped: it was closed", "start it again"))
@@ -341,9 +341,11 @@ class Monitor:
             self._engine.store.disclose(ArtifactKey(*event.artifact.split("/", 2)))
 
     @asynccontextmanager
-    async def listen_for_log(self, *, opening: bool = True) -> AsyncIterator[Listener]:
+    async def listen_for_log(
+        self, *, opening: bool = True, selects: Selects | None = None
+    ) -> AsyncIterator[Listener]:
         """Like `listen`, for the peer's own log: the paths in these events do not count as handed out."""
-        listener = self._engine.events.add(opening)
+        listener = self._engine.events.add(opening, selects)
         try:
             yield listener
         finally:

@@ -12,8 +12,8 @@ Routine versions reach most nodes late on purpose, so probes carry the root of t
 (`protocol/routine/outline.py`). A root that matches our outline starts no walk. New links, and the periodic
 rounds of a quiet node, compare exact roots.
 
-A walk finds records in the order of their key hashes, so a newcomer to an old cluster would get the few
-listed ones late, among the many that have ended. A peer that is far behind is therefore sent those first.
+A walk finds records in the order of their key hashes, so a newcomer to an old cluster would get the models
+late, among many games and ended records. A peer that is far behind is therefore sent listed records first.
 Models lead, and an empty `Records` follows the last of them.
 
 Source: Demers et al. 1987, sections 1.3 and 1.5; Merkle walk as in Dynamo, section 4.7.
@@ -403,11 +403,9 @@ class AntiEntropy:
         return out
 
     def _listed_first(self, step: Step, peer: PeerId, now: float) -> Out:
-        """Send our listed records to a peer that lacks many archived ones, once per link."""
+        """Send our listed records to a peer that lacks many, once per link."""
         catalog = self._catalog
         if self._linked.get(peer, True) or len(step.ours) < _FAR_BEHIND:
-            return []
-        if sum(catalog.archive.find(key) is not None for key, _ in step.ours) < _FAR_BEHIND:
             return []
         self._linked[peer] = True
         sets, room, out = {*SETS, *self._shared(peer)}, _SENT_FIRST, Out()

@@ -7,14 +7,16 @@ always finds room. Each token admits a fixed number of nodes immediately, then o
 is never displaced by a later one, and a waiting node is admitted eventually, so all catalogs converge.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.problems import Problem, problem
 
 PAUSE = 60.0  # seconds between admissions once a token has used up its immediate allowance
 TOO_MANY = "nodes that join by it"
+_WARN_SHARE = 0.8
 
 
 class TokenAdmission:
@@ -43,6 +45,21 @@ class TokenAdmission:
             and self._catalog.joined_by(certificate.grant.token) >= self._at_once
         ):
             self._next[certificate.grant.token] = now + PAUSE
+
+    def problems(self, in_use: Callable[[], Container[str]]) -> list[Problem]:
+        """Return a warning for each token that nears its limit, and that is `in_use` by a living member."""
+        joined_by = self._catalog.joined_by
+        return [
+            problem(
+                "token_filling",
+                f"{token} has admitted {joined_by(token):,} machines, and admits only one a minute "
+                f"beyond {self._at_once:,}",
+                "make a new one with `ringgossip token`, and hand it out: see `ringgossip help renting`",
+                about=token,
+            )
+            for token in self._catalog.tokens()
+            if joined_by(token) >= _WARN_SHARE * self._at_once and token in in_use()
+        ]
 
     def may_link(self, certificate: NodeCertificate) -> bool:
         """Return whether a link slot is available for this node."""

@@ -4,6 +4,7 @@ A query moves no deadline and causes no effect, and its caller must not modify t
 state machine's own method, which has the signature and the documentation; adding one takes one line.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from ringgossip._base.disk_use import DiskUse
@@ -277,6 +278,10 @@ class Queries(MemberQueries):
         """Return the last disk usage reading; None if there is none."""
         return self._m.rules.disk
 
+    def replica_bytes(self) -> Counter[str]:
+        """Return the size of our copies of other nodes' artifacts, by kind."""
+        return self.held_bytes() - self._m.inventory.bytes_of(self._m.name)
+
     def trash_bytes(self) -> int:
         """Return the size of the trash. Thread-safe."""
         return self._m.trash.size
@@ -343,6 +348,7 @@ class Queries(MemberQueries):
             *(too_old(member.name, member.facts.host, member.facts.software) for member in self.refused()),
             *m.explainer.problems(now),
             *m.quotas.problems(),
+            *m.token_admission.problems(self._tokens_in_use),
             *m.repair.problems(now),
             *m.awaiting.problems(now),
             *m.drain.problems(now),
@@ -357,6 +363,10 @@ class Queries(MemberQueries):
             *m.authorship.problems(),
             *m.authorship.models_gone_back(now),
         ]
+
+    def _tokens_in_use(self) -> set[str]:
+        certificates = filter(None, map(self.certificate, self.alive()))
+        return {certificate.grant.token for certificate in certificates if certificate.grant}
 
     def shortage(self, now: float) -> Shortage:
         """Return a summary of `below_copies`, which is cheap even if every artifact lacks a copy."""

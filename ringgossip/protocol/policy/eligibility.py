@@ -119,6 +119,8 @@ def disk_stops(stopped: bool, disk: DiskUse | None, rules: DiskRules) -> bool:
     Receiving stops when usage exceeds `stop_percent` and less than `min_free_bytes` is free, or when free
     space falls below either floor. It resumes at `resume_percent`, or when twice `min_free_bytes` is free:
     otherwise a large disk that was cleaned to 65 % would wait forever. An unknown disk never blocks.
+
+    Receiving also stops within the reserve of inodes, and resumes when twice as many are free.
     """
     if disk is None:
         return False
@@ -126,6 +128,7 @@ def disk_stops(stopped: bool, disk: DiskUse | None, rules: DiskRules) -> bool:
         (disk.share * 100 > rules.stop_percent and disk.free < rules.min_free_bytes)
         or (1 - disk.share) * 100 < rules.floor_percent
         or disk.free < rules.floor_bytes
+        or disk.lacks_inodes(2 if stopped else 1)
     ):
         return True
     relaxed = disk.share * 100 <= rules.resume_percent or disk.free >= 2 * rules.min_free_bytes
@@ -179,6 +182,8 @@ def _disk_allows(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
             f"only {bytes_text(disk.free)} are free on the disk of {peer.name}, which receives nothing below "
             f"{bytes_text(rules.floor_bytes)}",
         )
+    if disk.inodes is not None and disk.lacks_inodes(2):
+        return No("disk", f"the disk of {peer.name} has too many files: {disk.inodes.text}")
     return No(
         "disk",
         f"the disk of {peer.name} is {disk.share * 100:.0f} % full with {bytes_text(disk.free)} free; "

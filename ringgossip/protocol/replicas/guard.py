@@ -140,7 +140,7 @@ class Guard:
             (Claim.RENAMED, self._is_history_of_renamed(record)),
             (Claim.LAST_OF_SERIES, self._last_checkpoints.is_last_of_series(record)),
             (Claim.SIDECARS, self._describes_held_file(record)),
-            (Claim.PLEDGED, self._pledges.get(entry_of(record), now) > now),
+            (Claim.PLEDGED, self.is_pledged(record, now)),
             (Claim.PULLED, self._versions.is_pulled(record) or self._is_being_signed(record)),
             (Claim.UNDELIVERED, self._awaits_delivery(record)),
             (Claim.UNCOLLECTED, self._awaits_collector(record)),
@@ -151,6 +151,10 @@ class Guard:
             if applies:
                 claims |= claim
         return claims
+
+    def is_pledged(self, record: Record, now: float) -> bool:
+        """Return whether another node relies on this copy."""
+        return self._pledges.get(entry_of(record), now) > now
 
     def _is_recalled(self, record: Record) -> bool:
         """Return whether a user has just requested this old version of a file deleted from a mirror.

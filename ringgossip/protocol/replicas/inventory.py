@@ -48,6 +48,7 @@ class Inventory:
         self.by_origin: dict[str, dict[Record, None]] = {}  # every version held; do not change it
         self._databases: dict[Record, None] = {}
         self._bytes: Counter[str] = Counter()
+        self._bytes_by_origin: dict[str, Counter[str]] = {}
         self.additions = 0  # versions added so far; a cache compares it to notice that one has arrived
         self.partial: dict[bytes, tuple[Record, BitSet]] = {}  # downloads: root -> (record, chunks received)
         # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
@@ -67,6 +68,7 @@ class Inventory:
                 self._databases[record] = None
             self.by_origin.setdefault(record.origin, {})[record] = None
             self._bytes[record.kind] += record.size
+            self._bytes_by_origin.setdefault(record.origin, Counter())[record.kind] += record.size
             if record.series:
                 self._series.setdefault(record.series, {})[record] = None
             self._on_change(record, True)
@@ -79,8 +81,9 @@ class Inventory:
             records.remove(record)
             self._databases.pop(record, None)
             del self.by_origin[record.origin][record]
+            self._bytes_by_origin[record.origin][record.kind] -= record.size
             if not self.by_origin[record.origin]:
-                del self.by_origin[record.origin]
+                del self.by_origin[record.origin], self._bytes_by_origin[record.origin]
             self._bytes[record.kind] -= record.size
             if record.series:
                 del self._series[record.series][record]
@@ -125,6 +128,10 @@ class Inventory:
     def bytes_by_kind(self) -> Counter[str]:
         """Return the total size of the versions held."""
         return +self._bytes
+
+    def bytes_of(self, origin: str) -> Counter[str]:
+        """Like `bytes_by_kind`, for one author."""
+        return +self._bytes_by_origin.get(origin, Counter())
 
     def versions(self) -> list[Record]:
         """Return every version held, in insertion order of their roots."""

@@ -49,14 +49,16 @@ class Rebalancing:
         """Count the room of a copy that is gone."""
         self._freed_bytes += record.size
 
-    def offer(self, share: Iterable[Record], would_relieve: Callable[[Record, PeerId], bool]) -> Out:
-        """Offer as much of our share as keeps us from receiving.
+    def offer(
+        self, share: Iterable[Record], would_relieve: Callable[[Record, PeerId], bool], soon_freed: int
+    ) -> Out:
+        """Offer as much of our share as keeps us from receiving, beyond the bytes that are `soon_freed`.
 
         `would_relieve` returns whether we could evict a version if that peer held it too.
         """
         if any(self._context.serving.is_pulled(record.root) for record in self._offered):
             return []
-        out, leaving, self._offered = Out(), self._freed_bytes, []
+        out, leaving, self._offered = Out(), self._freed_bytes + soon_freed, []
         for record in share:
             if self._rules.fits(record.kind, -leaving) or self._context.catalog.get(record.key) != record:
                 continue

@@ -277,11 +277,15 @@ class Retention:
         self._needs().forget_idle(now)
         out, share = self._keep.persist(), list(islice(self._share, _SLICE))
         if not self._ahead:  # Otherwise the evictions that are still to come may make enough room.
-            out += self._rebalancing.offer(share, self._would_relieve)
+            pledged = (record for record in self._for_next_scan if self._waits_for_our_pledge(record, now))
+            out += self._rebalancing.offer(share, self._would_relieve, sum(record.size for record in pledged))
         changed, self._for_next_scan = self._for_next_scan, {}
         self._ahead.extend((*self._keep.take_exceeding(), *changed, *islice(self._blocked, _SLICE), *share))
         self._batch_at = now
         return out
+
+    def _waits_for_our_pledge(self, record: Record, now: float) -> bool:
+        return record not in self._share and self._guard.is_pledged(record, now)
 
     def _would_relieve(self, record: Record, peer: PeerId) -> bool:
         """Return whether we could evict a copy if one more peer held it, and only then."""

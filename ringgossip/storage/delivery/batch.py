@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from ringgossip._base.disks import threshold
 from ringgossip.errors import StoreError
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Content, Entry
 from ringgossip.storage.delivery.adoption import ledger_file, name_ledger
 from ringgossip.storage.delivery.contents import signature_at
@@ -19,7 +20,7 @@ from ringgossip.storage.delivery.rounds import Rounds
 from ringgossip.storage.delivery.staging import Lane, Staging
 from ringgossip.storage.delivery.swapping import back_up, swap_in
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import Signature, Steps
+from ringgossip.storage.files.disk import Signature, Steps, require_inodes
 from ringgossip.storage.store import MIN_FREE_BYTES
 
 
@@ -80,6 +81,9 @@ class Batch:
             is_same_disk = self._folder.stat().st_dev == self._data.stat().st_dev
             self.reserve = threshold(MIN_FREE_BYTES) if is_same_disk else 0
         if order.path not in self._taken:
+            if order.path not in self._ledger.entries:
+                is_essential = KINDS[order.source.record.kind].essential
+                require_inodes(self._folder, is_essential=is_essential, under_way=len(self._taken))
             self._taken[order.path] = self._staging.lane(len(self._taken))
         return self._taken[order.path]
 

@@ -18,7 +18,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from ringgossip._base import disks, macos
 from ringgossip._base.descriptors import open_fd
-from ringgossip._base.disk_use import DiskUse
+from ringgossip._base.disk_use import DiskUse, Inodes
 from ringgossip._base.durable import sync_data as sync_data
 from ringgossip._base.durable import sync_file
 from ringgossip._base.signature import SIGNATURE_BYTES as SIGNATURE_BYTES
@@ -439,7 +439,37 @@ def disk_use(folder: Path) -> DiskUse | None:
     except OSError:
         return None
     is_plausible = 0 < usage.total < _POOL_BYTES or is_on_local_disk(folder)
-    return DiskUse(usage.used, usage.free, is_plausible=is_plausible)
+    return DiskUse(usage.used, usage.free, is_plausible=is_plausible, inodes=inodes_of(folder))
+
+
+def inodes_of(folder: Path) -> Inodes | None:
+    """Return the inodes of the file system of `folder`; None unless it reports credible figures.
+
+    Btrfs reports none at all. A network driver may count only those in use, or more free ones than it has.
+    """
+    try:
+        found = os.statvfs(folder)
+    except OSError:
+        return None
+    is_credible = found.f_favail > 0 or (found.f_files > 0 and is_on_local_disk(folder))
+    return (
+        Inodes(found.f_files, found.f_favail)
+        if is_credible and 0 <= found.f_favail <= found.f_files
+        else None
+    )
+
+
+def require_inodes(folder: Path, *, is_essential: bool, under_way: int) -> None:
+    """Raise `OSError` if a new file, after those `under_way`, would take too many of the reserved inodes.
+
+    The core stops receiving at the reserve, but thousands of small files arrive between two of its readings,
+    and are delivered even later. Those may take half of the reserve, and models all but a tenth.
+    """
+    if (inodes := inodes_of(folder)) is None:
+        return
+    free = inodes.free - 2 * under_way  # Each may have a new folder.
+    if free < inodes.reserve // (10 if is_essential else 2):
+        raise OSError(errno.ENOSPC, f"the disk has too many files: {inodes.text}")
 
 
 def remove(path: Path) -> None:

@@ -122,6 +122,7 @@ class Receiving:
             undisclosed.discard(record.key)
         elif undisclosed.is_enabled and _is_sqlite(record) and not os.path.lexists(replica):
             undisclosed.add(record.key)
+        self._space.require_inodes(is_essential=KINDS[record.kind].essential)
         if is_backup and record.size >= threshold(SPARE_FROM):
             self._spares.backups.add(record.key)
         else:

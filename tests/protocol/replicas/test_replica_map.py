@@ -11,6 +11,7 @@ from pytest import MonkeyPatch
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LINK, LimitHit, LinkId, Send
+from ringgossip.protocol.replicas import replica_map
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.replicas.replica_map import Out, ReplicaMap, entry_of
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted
@@ -292,3 +293,55 @@ def test_peer_that_takes_over_a_slot_begins_with_unknown_holdings(monkeypatch: M
     assert replicas.knows_holdings(gone)
     replicas.note(Holding(entry_of(RECORDS[0]), b""), new)
     assert not replicas.knows_holdings(new)
+
+
+def listing(count: int) -> tuple[Keeper, Keeper]:
+    alice, bob = Keeper("a", 1, []), Keeper("b", 2, [])
+    for number in range(count):
+        alice.replica_map._note_own(number.to_bytes(32, "big") + bytes(40))
+    return alice, bob
+
+
+@pytest.mark.parametrize("count", [5000, pytest.param(500_000, marks=pytest.mark.release)])
+def test_long_list_waits_for_its_receiver_and_is_requested_once(count: int) -> None:
+    alice, bob = listing(count)
+    [digest] = in_flight = alice.replica_map.link_opened(bob.me, 0.0)
+    now, sent = 0.0, 0
+    while in_flight:
+        now += 60.0  # The link is so slow that a digest follows each page.
+        answers = (
+            bob.replica_map.receive(send.message, alice.me, ON, now)[0] for send in (*in_flight, digest)
+        )
+        requests = [request.message for answer in answers for request in answer]
+        in_flight = [send for one in requests for send in alice.replica_map.receive(one, bob.me, ON, now)[0]]
+        queued = sum(len(send.message.entries) for send in in_flight)
+        sent += queued
+        assert queued < 200_000 and sent <= 72 * count
+    assert len(bob.replica_map.held_by(alice.me)) == count and bob.replica_map.knows_holdings(alice.me)
+
+
+def test_earlier_release_gets_the_list_whole() -> None:
+    alice, bob = listing(5000)
+    parts = [send.message for send in alice.replica_map.receive(HoldingsWanted(), bob.me, ON, 0.0)[0]]
+    assert [(part.last, part.pauses) for part in parts] == [(False, False)] * 4 + [(True, False)]
+
+
+def test_changes_between_two_pages_count(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(replica_map, "_PAGE", 1)
+    first, dropped, regained = RECORDS[0:6:2]
+    alice, bob = Keeper("a", 1, [first, dropped]), Keeper("b", 2, [])
+    bob.replica_map.note(Holding(entry_of(regained), b""), alice.me)
+    [send] = alice.replica_map.link_opened(bob.me, 0.0)
+    for hearer, teller in (bob, alice), (alice, bob), (bob, alice):
+        [send], _ = hearer.replica_map.receive(send.message, teller.me, ON, 0.0)
+    talk(alice, bob, alice.drop(dropped, 1.0, bob.me) + alice.hold(regained, 1.0, bob.me), 1.0)
+    talk(bob, alice, [send], 2.0)
+    assert set(bob.replica_map.held_by(alice.me)) == {entry_of(first), entry_of(regained)}
+
+
+def test_next_member_does_not_inherit_the_copies_of_a_forgotten_one() -> None:
+    gone, new, replicas = PeerId(b"a" * 16), PeerId(b"c" * 16), Keeper("b", 2, []).replica_map
+    replicas.note(Holding(b"".join(map(entry_of, RECORDS[:2])), b""), gone)
+    assert [replicas.forget(gone, [entry]) for entry in replicas.held_by(gone)] == [False, True]
+    replicas.note(Holding(entry_of(RECORDS[1]), b""), new)
+    assert list(map(replicas.holders, RECORDS[:2])) == [[], [new]] and not replicas.take_dropped()

@@ -1,0 +1,38 @@
+"""One cause gets a few lines in the log, and displaces no other."""
+
+import trio
+
+from ringgossip.cli.event_summary import EventSummary
+from ringgossip.events import ArtifactLost, PeerLost, VersionLost
+from ringgossip.node.event_listeners import EventBus
+
+
+def lost(author, count):
+    return [ArtifactLost(f"games/{author}/job-{n}/games.db", 1) for n in range(count)]
+
+
+def test_events_are_counted_by_type_and_author():
+    summary = EventSummary()
+    assert sum(map(summary.passes, [*lost("a", 400), *lost("b", 3), VersionLost("games/a/x", 2, 1)])) == 9
+    [line] = summary.take()
+    assert (line.level, line.fields["event"], line.fields["similar"]) == ("warning", "ArtifactLost", 394)
+
+
+def test_group_is_logged_in_full_again_only_after_a_quiet_interval():
+    summary = EventSummary()
+    lines = [(sum(map(summary.passes, lost("a", count))), len(summary.take())) for count in (9, 9, 0, 2)]
+    assert lines == [(5, 1), (0, 1), (0, 0), (2, 0)]
+
+
+def test_flood_displaces_no_line_and_programs_get_every_event():
+    async def flood():
+        bus = EventBus()
+        log, program = bus.add(selects=EventSummary().passes), bus.add()
+        events = [PeerLost("a"), *lost("a", 3000)]
+        for event in events:
+            bus.tell(event)
+            assert await anext(program) == event
+        bus.close()
+        assert [event async for event in log] == events[:6]
+
+    trio.run(flood)
