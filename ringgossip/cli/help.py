@@ -55,6 +55,7 @@ PARTS = {
         "sqlite": "live and collected databases: locks, tight disks and deleted games",
         "copies": "folders that rsync has filled: each game counts once",
         "many-files": "folders with months of old files: how changes are found, and the limits",
+        "capacity": "when the games outgrow one disk: trainers share the old ones",
         "lifetimes": "expiry, offload, keep, stop and drain",
         "placement": "which node gets what: roles, copies, and traffic between regions",
         "security": "rights, quotas and the threat model",

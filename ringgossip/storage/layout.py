@@ -417,10 +417,8 @@ class Space:
 
     def require_inodes(self, *, is_essential: bool) -> None:
         """Raise `NoRoom` if another download would take too many of the reserved inodes."""
-        try:
-            require_inodes(self.folder, is_essential=is_essential, under_way=len(self._promised))
-        except OSError as error:
-            raise NoRoom(f"no room below {self.folder}: {error.strerror} (it will be retried)") from None
+        under_way = 2 * len(self._promised)  # Each is delivered too.
+        require_inodes(self.folder, is_essential=is_essential, under_way=under_way)
 
     def request(self, size: int) -> bool:
         """Ask the history to make way for `size` bytes; return whether it will. Raises `OSError`.

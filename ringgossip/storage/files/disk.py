@@ -460,7 +460,7 @@ def inodes_of(folder: Path) -> Inodes | None:
 
 
 def require_inodes(folder: Path, *, is_essential: bool, under_way: int) -> None:
-    """Raise `OSError` if a new file, after those `under_way`, would take too many of the reserved inodes.
+    """Raise `NoRoom` if a new file, after those `under_way`, would take too many of the reserved inodes.
 
     The core stops receiving at the reserve, but thousands of small files arrive between two of its readings,
     and are delivered even later. Those may take half of the reserve, and models all but a tenth.
@@ -469,7 +469,9 @@ def require_inodes(folder: Path, *, is_essential: bool, under_way: int) -> None:
         return
     free = inodes.free - 2 * under_way  # Each may have a new folder.
     if free < inodes.reserve // (10 if is_essential else 2):
-        raise OSError(errno.ENOSPC, f"the disk has too many files: {inodes.text}")
+        raise NoRoom(
+            f"no room for more files below {folder}: {inodes.text}; delete some (it will be retried)"
+        )
 
 
 def remove(path: Path) -> None:
