@@ -85,9 +85,10 @@ class Stored:
         for path in list(self.root.glob("*/data/commits/@MIRROR@*")):
             name = blake3(f"models {path.parents[2]}/models *".encode()).hexdigest(8)
             path.rename(path.with_stem(name))
-            for table, column in _PATH_COLUMNS.items():
-                statement = f"UPDATE {table} SET {column} = replace({column}, '@MIRROR@', ?)"
-                change(path.parents[1] / "index.db", statement, name)
+            index = path.parents[1] / "index.db"
+            for (table,) in change(index, "SELECT name FROM sqlite_master"):
+                if column := _PATH_COLUMNS.get(table):
+                    change(index, f"UPDATE {table} SET {column} = replace({column}, '@MIRROR@', ?)", name)
         # A remembered marker is named after the hash of the cluster's key and the bucket's address.
         for marker in list(self.root.glob("*/data/bucket/@BUCKET@.marker")):
             bucket = f"{self.expected['authority']} None file://{root}/bucket"
