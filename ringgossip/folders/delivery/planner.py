@@ -3,19 +3,16 @@
 `deliver:` puts the cluster's files into a folder where programs read them. Each path there is a *slot*, and
 its *entry* notes what was put there: a copy of a *replica* (this node's stored file), or a symlink to it.
 
-Say that version 8 of `model.pt` arrives. Its *record* is its signed description, and its *root* is the hash
-of its content. The arrival marks the slot as dirty. A driver takes the slot with `begin`, calls `decide`,
-carries that out, and calls `checked`. `node/delivery/` does so with real files, and the simulator without
-any. Only the driver changes the entries; nothing else here outlives a restart.
+Say that version 8 of `model.pt` arrives, which marks its slot as dirty. A driver takes the slot with `begin`,
+calls `decide`, carries that out, and calls `checked`. `node/delivery/` does so with real files, and the
+simulator without any. Only the driver changes the entries; nothing else here outlives a restart.
 
-If several nodes have published `model.pt`, their records are *rivals*. Normally the slot gets the latest
-version that can still be fetched (`counting_of`). But some files must fit others:
+Normally the slot gets the latest version of any author that can still be fetched. These modules amend that:
 
-- `model.pt` waits for `optimizer.pt` if they were written together, as one *save* (`saves.py`). A save is
-  *torn* if no download can complete it.
-- It waits briefly for its *sidecars*: small files such as `model.pt.sha256`, which are sent as one *bundle*.
-- A *pointer*, such as a `latest.txt` that is shared with `after:`, waits for its *target*: the content of
-  `model.pt` that its record names. The target then stays until the pointer names another.
+    saves.py      `model.pt` waits for the `optimizer.pt` that was written with it
+    sidecars.py   it waits briefly for its `model.pt.sha256`
+    pointers.py   `latest.txt` waits for the model that it names, which then stays
+    renames.py    the old path of a renamed file stays until the new one is delivered
 
 In two cases a file that a program removes is not delivered again. An *inbox* is a rule with `once`, whose
 program takes the files away. A *mirror* is a folder whose files and deletions this node also publishes; there
@@ -24,24 +21,23 @@ the entry of a deleted file has `is_away` set.
 
 import json
 import math
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from heapq import heappop, heappush
-from itertools import islice
-from posixpath import basename
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
-from ringgossip.content.checkpoints import last_file
-from ringgossip.content.named_paths import is_within, named_path
+from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import is_older, pattern_of
-from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
+from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.shards import index_of
-from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key
+from ringgossip.content.sidecars import belongs_to, bundle_key
+from ringgossip.folders.delivery.dirty_slots import DirtySlots
+from ringgossip.folders.delivery.links import link_would_run_ahead, may_link, stays_a_link
+from ringgossip.folders.delivery.pointers import PointerDeliveries
+from ringgossip.folders.delivery.renames import Renames
 from ringgossip.folders.delivery.saves import SaveDeliveries, Swap
 from ringgossip.folders.delivery.scored_folders import ListingOf, ScoredFolders
+from ringgossip.folders.delivery.sidecars import SidecarDeliveries
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
@@ -49,10 +45,7 @@ from ringgossip.protocol.catalog.pointing import first_usable
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 
-_BUNDLE_SECONDS = 30.0  # how long a new version waits for sidecars that are being downloaded or searched for
-_SIDECAR_SECONDS = 3.0  # how long it waits if we only know that another version has sidecars
 _FETCH_SECONDS: Final = 10.0  # the timeout of a request for an earlier version
-_BACKLOG: Final = 128  # With more dirty slots than this, `pick_slots` favours new files.
 
 
 class PutVersion(NamedTuple):
@@ -71,23 +64,6 @@ def identity(rule: DeliverRule) -> str:
     If the user changes one of these, the rule is treated as a new one: see `Planner.began`.
     """
     return json.dumps([rule.kind, rule.match, rule.links])
-
-
-def may_link(rule: DeliverRule, mirrored: bool = False) -> bool:
-    """Return whether a rule delivers symlinks to the node's replicas instead of copies.
-
-    An inbox never does: a link that the program has moved away would follow later versions. Nor does a folder
-    that is also `mirrored`: its program deletes old checkpoints, and `rmtree` refuses a link.
-    """
-    return rule.links and not (rule.once or mirrored)
-
-
-def _is_of_later_version(bundle: Record, record: Record) -> bool:
-    """Return whether a bundle belongs to a later version than `record`.
-
-    The small checksum of version 8 arrives before the model itself, whose upload may never complete.
-    """
-    return not belongs_to(bundle, record) and bundle.life.published_at > record.life.published_at
 
 
 class Planner:
@@ -112,27 +88,20 @@ class Planner:
         self.rules: Sequence[DeliverRule] = ()
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
         self.entries = Entries()
-        self.dirty: OrderedDict[Slot, None] = OrderedDict()
-        self._newest_first: list[tuple[int, Slot]] = []  # a heap of (-time of saving, dirty slot)
+        self.dirty = DirtySlots()
         self.notes: dict[str, str] = {}  # path -> a warning about what it holds
-        self._is_turn_of_newest = False
         # Path -> a version that needed no delivery, because the user's own file has that content.
         self.users: dict[str, Record] = {}
         # With `dedupe`: slot -> the roots of other authors' versions whose data its file includes.
         self.prefixes: dict[Slot, list[str]] = {}
         self.held: set[Slot] = set()  # slots that keep an earlier version, for a pointer or a torn save
         self.may_have_older: dict[Slot, None] = {}  # slots for which `take_searches` asks other nodes
-        self._awaiting: dict[Slot, list[Target]] = {}  # pointer -> its targets that are not delivered
-        self._kept_for: dict[Slot, dict[Slot, None]] = {}  # a `latest` file -> the slots that it names
+        self._pointers: PointerDeliveries = PointerDeliveries(
+            self, lambda: (other._pointers for other in all_())
+        )
         self._saves = SaveDeliveries(self)
-        # Slot -> its chosen version, if the catalog has only the sidecars of a later version.
-        self._behind_bundle: dict[Slot, Record] = {}
-        self._awaits_sidecars_since: dict[Slot, float] = {}  # for slots whose new version lacks them
-        # The old slots of renamed files, until the new name is delivered. The key is the file's root or, for
-        # a file that may have grown since, its author: see `_follow_rename`.
-        self._old_names: dict[str, dict[Slot, None]] = {}
-        # The games for which `is_excluded` holds, by their keys without subfolders: see `_follow_rename`.
-        self._excluded: dict[ArtifactKey, ArtifactKey] = {}
+        self._sidecars = SidecarDeliveries(self)
+        self._renames = Renames(self)
         # Slot with several authors -> (its rivals, the latest fetchable version), as of its last check.
         self._contested: dict[Slot, tuple[list[Record], Record | None]] = {}
         self._living: dict[str, bool] = {}  # whether each of those authors was alive at the last check
@@ -210,12 +179,12 @@ class Planner:
 
         A checksum file that came as a sidecar is up to date whenever its model is.
         """
-        if (model := self._model_of_checksum(slot)) is not None:
+        if (model := self._sidecars.model_of_checksum(slot)) is not None:
             counting = self.query.counting_of(self.query.rivals(model))
             return counting is None or self.satisfies(model, counting, exactly=False)
         if (present := self.users.get(slot.path) or self.entry(slot)) is None:
             return False
-        if target_of(record) and is_older(present, record) and slot in self._awaiting:
+        if target_of(record) and is_older(present, record) and self._pointers.is_waiting(slot):
             # The pointer still waits. `has` would miss that for an empty marker file, whose versions all have
             # the same content.
             return False
@@ -224,12 +193,6 @@ class Planner:
         if not exactly and is_comparable and is_older(record, present):
             return True
         return self.has(slot, record.root.hex())
-
-    def _model_of_checksum(self, slot: Slot) -> Slot | None:
-        """Return the slot of `model.pt`, if this slot holds its sidecar `model.pt.sha256`; otherwise None."""
-        entry = self.entries.get(slot.path) if slot.name.endswith(CHECKSUMS) else None
-        # Only the entry of a sidecar has a `subject`, and its `key` is that of the model.
-        return self.slot_of(entry.key) if entry and entry.subject and entry.key.kind == slot.kind else None
 
     def stays_away(self, slot: Slot, record: Record) -> bool:
         """Return whether a program took a version from an inbox, or deleted it from a mirrored folder."""
@@ -261,21 +224,16 @@ class Planner:
         its save, and pointers, may have waited for it, so they are scheduled instead.
         """
         self.mark(slot := self.slot_of(key))
-        record = self.query.visible(key) if len(self.dirty) > _BACKLOG else None
+        record = self.query.visible(key) if self.dirty.has_backlog() else None
         if slot is not None and record is not None and not self.query.is_unlisted(key):
-            heappush(self._newest_first, (-record.life.saved_at, slot))
+            self.dirty.favour(slot, record.life.saved_at)
         if slot is not None:
             return
-        if KINDS[key.kind].has_games and self.is_excluded(key):
-            self._excluded[key._replace(name=basename(key.name))] = key
-            for old in self._old_names.pop(key.origin, ()):
-                self.mark(old)
+        self._renames.note_if_excluded(key)
         for rule in self.rules:
             if rule.may_match_inside(key.kind, key.name):
                 self._saves.schedule_dependants(Slot.of(key, rule.by_node))
-                for planner in self._all():
-                    for pointer in planner._awaiting:
-                        planner.schedule(pointer)
+                self._pointers.schedule_all_waiting()
 
     def schedule(self, slot: Slot) -> None:
         """Schedule a check of a slot. Unlike `mark`, this does not imply that its artifact has changed."""
@@ -325,25 +283,6 @@ class Planner:
 
     # --- one slot ---------------------------------------------------------------------------------
 
-    def pick_slots(self, count: int) -> list[Slot]:
-        """Choose up to `count` dirty slots to check next, normally in the order in which they were marked.
-
-        Behind a backlog, as after a start with 200,000 files, every other call returns those whose files
-        were written last. A newly published file would otherwise wait for minutes.
-        """
-        if len(self.dirty) <= count:
-            self._newest_first.clear()
-        while self._newest_first and self._newest_first[0][1] not in self.dirty:
-            heappop(self._newest_first)
-        self._is_turn_of_newest = bool(self._newest_first) and not self._is_turn_of_newest
-        if not self._is_turn_of_newest:
-            return list(islice(self.dirty, count))
-        latest = [heappop(self._newest_first)[1] for _ in range(min(count, len(self._newest_first)))]
-        slots = [slot for slot in dict.fromkeys(latest) if slot in self.dirty]
-        for slot in reversed(slots):  # The driver may leave some for its next batch.
-            self.dirty.move_to_end(slot, last=False)
-        return slots
-
     def begin(self, slot: Slot) -> DeliverRule | None:
         """Take a dirty slot, and forget the results of its last check. Return its rule.
 
@@ -357,7 +296,7 @@ class Planner:
         self.notes.pop(slot.path, None)
         if (rule := self.rule_for(slot)) is not None and bool(slot.origin) == rule.is_by_node:
             return rule
-        self._awaiting.pop(slot, None)
+        self._pointers.forget(slot)
         self._saves.forget(slot)
         return None
 
@@ -379,12 +318,11 @@ class Planner:
         - `LATER`: the driver tries again, because the first read of the bucket may find a later version.
         """
         # A checksum file that came as a sidecar changes with its model, and not on its own.
-        if self._model_of_checksum(slot) is not None:
+        if self._sidecars.model_of_checksum(slot) is not None:
             self._saves.forget(slot)
             return Otherwise.LEAVE
         entry = self.entry(slot)
-        searched_for = self._behind_bundle.pop(slot, None)
-        waiting_since = self._awaits_sidecars_since.pop(slot, now)
+        last_check = self._sidecars.take_last_check(slot, now)
         chosen = self._choose(slot, rule, entry, now)
         # An inbox keeps no earlier save, so its files are delivered one by one.
         is_of_a_save = isinstance(chosen, Record) and not rule.once and self._saves.is_of_a_save(chosen, now)
@@ -402,64 +340,16 @@ class Planner:
             self.users.pop(slot.path, None)
         if record is None:
             return Otherwise.HELD
-        # The latest bundle in the catalog, and the one on this node that was saved with `record`.
-        newest_bundle, bundle = self.query.sidecars(record)
-        not_before = now
-        if newest_bundle is not None and bundle is None:  # The sidecars of this version are missing.
-            is_delivered = entry is not None and entry.holds(record)
-            if _is_of_later_version(newest_bundle, record):
-                self._behind_bundle[slot] = record
-                is_complete = is_delivered and self.entries.sidecars(slot.path)
-                # Another node may still keep this version's bundle. Search once for each version.
-                if record != searched_for and not is_complete:
-                    self.may_have_older[slot] = None
-            if not is_delivered:
-                self._awaits_sidecars_since[slot] = waiting_since
-                # Wait longer if the right bundle is published, or if an empty slot is searching for it.
-                is_coming = belongs_to(newest_bundle, record) or (
-                    entry is None and slot in self._behind_bundle
-                )
-                not_before = waiting_since + (_BUNDLE_SECONDS if is_coming else _SIDECAR_SECONDS)
+        bundle, not_before = self._sidecars.choose(slot, record, entry, last_check, now)
         # A link shows the next version once it is downloaded, even beside old sidecars or an outdated
         # pointer. So copy a file that has sidecars, is a pointer or a `latest`, or is named by one.
-        latest = self._keep_for_latest(slot) if may_link(rule, mirrored) else None
-        must_copy = bundle or target_of(record) or named_path(record) or self._pointers_to(slot) or latest
-        # Expect the next save to reuse this name if it has had an earlier version, or is a shard or its
-        # index. `life.since` is the sequence of the name's last withdrawal or expiry, or 0.
-        is_overwritten = record.sequence > record.life.since + 1 or index_of(record.name) is not None
-        # A link would then show the next `model.pt` before its optimizer state has arrived. A link to a
-        # folder would not, because each version of a folder has a path of its own.
-        may_run_ahead = is_of_a_save and is_overwritten and not record.is_folder
-        links = may_link(rule, mirrored) and not may_run_ahead
-        links = links or (mirrored and self._stays_a_link(record, rule))
-        return PutVersion(record, bundle, links and not must_copy, not_before, swap)
-
-    def _stays_a_link(self, record: Record, rule: DeliverRule) -> bool:
-        """Return whether to deliver a folder as a symlink because it was one on its author's machine.
-
-        A trainer that resumes here will move its `last` with `ln -sfn`, which cannot replace a real folder.
-        """
-        demands_copies = rule.once or rule.link is False  # `link` is None unless the user has set it.
-        if demands_copies:
-            return False
-        if any(limit.kind == record.kind for limit in self.query.rule_settings().keep):
-            return False  # `keep:` may evict the replica, and the link would dangle.
-        return record.is_folder and (IS_SYMLINK in record.metadata or self._is_unmarked_link(record))
-
-    def _is_unmarked_link(self, record: Record) -> bool:
-        """Guess whether a folder was a symlink on an author with 0.5.0, which does not set `IS_SYMLINK`.
-
-        `last/` was one if a folder with a checkpoint's name, such as `checkpoint-500/`, has the same content
-        and mtime. `last_file` returns None for any folder without such a name.
-        """
-        is_from_later_release = record.life.parts or record.life.undoable
-        if is_from_later_release or last_file(record.name) is not None:
-            return False
-        twins = (other for other in self.query.listed(record.kind) if other.root == record.root)
-        return any(
-            twin.life.modified_ns == record.life.modified_ns and last_file(twin.name) is not None
-            for twin in twins
+        latest = self._pointers.keep_for_latest(slot) if may_link(rule, mirrored) else None
+        must_copy = (
+            bundle or target_of(record) or named_path(record) or self._pointers.pointing_to(slot) or latest
         )
+        links = may_link(rule, mirrored) and not (is_of_a_save and link_would_run_ahead(record))
+        links = links or (mirrored and stays_a_link(self.query, record, rule))
+        return PutVersion(record, bundle, links and not must_copy, not_before, swap)
 
     def _fit_to_save(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
         """Return the version that fits the rest of its save, and the batch to deliver it in.
@@ -476,19 +366,19 @@ class Planner:
     def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | Otherwise:
         """Return the catalog's choice, amended by the pointers and renames in the delivery folders."""
         if entry is None:
-            return self._ask_catalog(slot, rule, entry=None, pointers=[], now=now)
+            return self._pointers.choose(slot, rule, entry=None, pointers=[], now=now)
         # A pointer states a name and a root. `to_name` are the delivered pointers with this slot's name, and
         # `to_content` those of them whose root is at this path now.
         contents = [Target.of(slot.kind, slot.name, content.root).text for content in entry.contents]
-        to_name = [] if entry.is_away else self._pointers_to(slot)
+        to_name = [] if entry.is_away else self._pointers.pointing_to(slot)
         to_content = [pointer for pointer in to_name if pointer.target in contents]
-        chosen = self._ask_catalog(slot, rule, entry, to_content, now)
+        chosen = self._pointers.choose(slot, rule, entry, to_content, now)
         if chosen is Otherwise.HELD and not self.query.is_unlisted(entry.key):
             self.held.add(slot)
             pointer = to_content[0].key.name
             self.notes[slot.path] = f"keeps version {entry.sequence} until {pointer} names another"
         if chosen is Otherwise.RENAMED:
-            chosen = self._follow_rename(slot, entry)
+            chosen = self._renames.decide(slot, entry)
         # A program opens the name that it reads in a pointer, even if another author's content is there now.
         # With `by_node`, each author has its own slot, so only the pointers to this content keep the file.
         pointers = to_content if slot.origin else to_name
@@ -496,11 +386,20 @@ class Planner:
             return Otherwise.HELD
         if chosen is Otherwise.REMOVE and self._is_expired_copy(entry):
             # `step-5/` has expired, but stays for as long as a `latest` file names it.
-            latest = self._keep_for_latest(slot)
+            latest = self._pointers.keep_for_latest(slot)
             chosen = chosen if latest is None else Otherwise.HELD
         if chosen is Otherwise.REMOVE and self._may_be_last_model(entry):
             return Otherwise.LEAVE  # The driver's periodic check of delivered paths marks it again.
         return chosen
+
+    def _is_expired_copy(self, entry: Entry) -> bool:
+        """Return whether a delivery that is due for removal is a copy whose name has merely expired.
+
+        Only such a file can stay for a `latest`: not a link, nor one that a program here has deleted, nor one
+        that its author has withdrawn.
+        """
+        record = self.query.record(entry.key)
+        return not (entry.is_link or entry.is_away or record is None or record.withdrawn)
 
     def _may_be_last_model(self, entry: Entry) -> bool:
         """Return whether an expired model must stay, because it may be the only one in the folder.
@@ -516,68 +415,14 @@ class Planner:
         keys = (other.key for other in placed if other.key.kind == entry.key.kind and not other.is_marker)
         return all(map(self.query.is_unlisted, keys))
 
-    def _ask_catalog(
-        self, slot: Slot, rule: DeliverRule, entry: Entry | None, pointers: list[Entry], now: float
-    ) -> Record | Otherwise:
-        """Return the catalog's choice, given the delivered `pointers` that name the slot's present content.
-
-        If the slot is itself a pointer, note the targets that it waits for. When those change, search for an
-        earlier version of the pointer, whose target may be here.
-        """
-        awaited = self._awaiting.pop(slot, None)
-        missing: list[Target] = []
-
-        def is_there(target: Target) -> bool:
-            if self.is_there(target):
-                return True
-            missing.append(target)
-            return False
-
-        chosen = self.query.delivery(slot, entry, now, once=rule.once, is_there=is_there, pointers=pointers)
-        if missing:
-            self._awaiting[slot] = missing
-            self.notes[slot.path] = f"waits until its target {missing[0].name} is delivered"
-            if missing != awaited:
-                self.may_have_older[slot] = None
-        return chosen
-
-    def _follow_rename(self, slot: Slot, entry: Entry) -> Otherwise:
-        """Decide whether to remove the old path of a file that its author has renamed.
-
-        Return `REMOVE` if the file is delivered under its new name. Otherwise return `RENAMED`, which keeps
-        the old path, and have `placed` mark this slot when the new name arrives.
-        """
-        renamed = self.query.record(entry.key)
-        root = "" if renamed is None else renamed.root.hex()
-        if any(self.query.is_current_name(other.key) for other in self.entries.with_root(root)):
-            return Otherwise.REMOVE
-        # A file of *games* (training data in SQLite or JSON Lines) may have grown since the rename, and then
-        # has another root. Its author has verified that the new name has all games of the old one.
-        has_games = KINDS[slot.kind].has_games
-        if has_games and any(self._may_continue(entry, other) for other in list(self.entries.values())):
-            return Otherwise.REMOVE
-        # A trainer's `canonical.db` has become `games/canonical.db`, which this folder will never get.
-        moved = self._excluded.get(entry.key._replace(name=basename(entry.key.name)))
-        if moved is not None and self.is_excluded(moved) and self.query.is_current_name(moved):
-            return Otherwise.REMOVE
-        self._old_names.setdefault(entry.key.origin if has_games else root, {})[slot] = None
-        return Otherwise.RENAMED
-
-    def _may_continue(self, old: Entry, other: Entry) -> bool:
-        """Return whether `other` may be `old` renamed: a current file of its author, and no older."""
-        is_sibling = (other.key.kind, other.key.origin) == (old.key.kind, old.key.origin)
-        return is_sibling and other.saved_ns >= old.saved_ns and self.query.is_current_name(other.key)
-
     def placed(self, slot: Slot, record: Record) -> None:
         """Note that a `PutVersion` was carried out, or that the user's own file made it unnecessary."""
-        self._awaits_sidecars_since.pop(slot, None)
+        self._sidecars.placed(slot)
         if (entry := self.entry(slot)) and entry.holds(record):
             self.users.pop(slot.path, None)
         else:
             self.users[slot.path] = record
-        rename_key = record.origin if KINDS[slot.kind].has_games else record.root.hex()
-        for old in self._old_names.pop(rename_key, ()):
-            self.mark(old)
+        self._renames.placed(slot, record)
 
     def not_placed(self, slot: Slot) -> None:
         """Note that no file of the user's stands in for a version, as after a failed `PutVersion`."""
@@ -590,11 +435,11 @@ class Planner:
         Schedule the slots that depend on it. If several authors have different data for this one path, also
         warn of those whose file is not delivered.
         """
-        self._follow_pointers(slot, before)
+        self._pointers.checked(slot, before)
         after = self.entry(slot)
         if after is not None and (before is None or after.contents != before.contents):
             self._saves.placed(slot, after.key, now)
-        self._mark_checksums(slot, before)
+        self._sidecars.mark_checksums(slot, before)
         if len(rivals := self.query.rivals(slot)) < 2:
             return
         self._contested[slot] = rivals, self.query.counting_of(rivals)
@@ -611,98 +456,7 @@ class Planner:
                 "set `by_node: true` to get all"
             )
 
-    def _mark_checksums(self, slot: Slot, before: Entry | None) -> None:
-        """Mark the slot of `model.pt.sha256` after a check of `model.pt`.
-
-        A checksum file can be both a sidecar and an artifact with a slot of its own.
-        """
-        for path in self.entries.sidecars(slot.path):
-            if path.endswith(CHECKSUMS):  # A caller may be waiting for it.
-                self.mark(slot._replace(name=slot.name + path.removeprefix(slot.path)))
-        after = self.entry(slot)
-        if slot.kind != "models" or before is None or after is None or after == before:
-            return
-        # The model was replaced, which removed its old sidecar. An author with 0.5.0 sends the new checksum
-        # only as an artifact, in no bundle, so the checksum's own slot must deliver it.
-        for suffix in CHECKSUMS:
-            checksum = self.query.record(after.key._replace(name=slot.name + suffix))
-            if checksum is not None and checksum.life.modified_ns >= after.saved_ns:
-                self.mark(slot._replace(name=checksum.name))
-
-    # --- pointers ---------------------------------------------------------------------------------
-
-    def _pointers_to(self, slot: Slot) -> list[Entry]:
-        """Return the delivered pointers that name a slot, in all delivery folders of this peer."""
-        return [entry for planner in self._all() for entry in planner.entries.pointers(slot.kind, slot.name)]
-
-    def _keep_for_latest(self, slot: Slot) -> Slot | None:
-        """Return the slot of a `latest` file that names this slot, or a folder above it; None if none does.
-
-        This slot is then checked again when that file changes. Trainers such as DeepSpeed write a `latest`
-        into their mirror. Unlike a pointer's record, its record states only a path (`named_path`), no root.
-        """
-        paths = self.query.named_paths(slot.kind).items()
-        naming = (self.slot_of(key) for key, path in paths if is_within(slot.name, path))
-        if (latest := next(filter(None, naming), None)) is not None:
-            self._kept_for.setdefault(latest, {})[slot] = None
-        return latest
-
-    def _is_expired_copy(self, entry: Entry) -> bool:
-        """Return whether a delivery that is due for removal is a copy whose name has merely expired.
-
-        Only such a file can stay for a `latest`: not a link, nor one that a program here has deleted, nor one
-        that its author has withdrawn.
-        """
-        record = self.query.record(entry.key)
-        return not (entry.is_link or entry.is_away or record is None or record.withdrawn)
-
-    def _follow_latest(self, slot: Slot, entry: Entry | None) -> None:
-        """If this changed slot is a `latest` file, mark the slots that it named before and names now.
-
-        It has moved from `step-5/` to `step-6/`. So `step-5/` may go if it has expired, and any link in
-        `step-6/` must become a copy.
-        """
-        for old in self._kept_for.pop(slot, ()):
-            self.mark(old)
-        record = entry and self.query.record(entry.key)
-        if record and (path := named_path(record)):
-            for other in list(self.entries.values()):
-                if other.is_link and is_within(other.key.name, path):
-                    self.mark(self.slot_of(other.key))
-
-    def _follow_pointers(self, slot: Slot, before: Entry | None) -> None:
-        """Schedule the pointers that wait for this slot and, if it is a pointer, its old and new target."""
-        after = self.entry(slot)
-        has_changed = after != before
-        if has_changed:
-            self._follow_latest(slot, after)
-        named = [Target.parse(entry.target) for entry in (before, after) if entry is not None]
-        for planner in self._all():
-            planner._mark_waiting_pointers(self, slot, has_changed)
-            for target in filter(None, named):
-                planner._mark_target(target, slot, has_changed)
-
-    def _mark_waiting_pointers(self, folder: "Planner", slot: Slot, has_changed: bool) -> None:
-        """Schedule our pointers whose target has arrived in a slot of `folder`.
-
-        If another file of the target's kind has arrived instead, an earlier version of the pointer may name
-        that file, so search for one.
-        """
-        for pointer, missing in self._awaiting.items():
-            targets = [target for target in missing if (target.kind, target.name) == (slot.kind, slot.name)]
-            if any(folder.has(slot, target.root) and self.is_there(target) for target in targets):
-                self.mark(pointer)
-            elif has_changed and missing[0].kind == slot.kind:
-                self.may_have_older[pointer] = None
-
-    def _mark_target(self, target: Target, pointer: Slot, has_changed: bool) -> None:
-        """Schedule the slots of this folder that hold a pointer's old or new target."""
-        for slot in sorted(self.query.target_slots(self, target) - {pointer}):
-            entry = self.entry(slot)
-            is_pointer = entry is not None and entry.target
-            # Two pointers that name each other must not wake each other for ever.
-            if has_changed or not is_pointer:
-                self.mark(slot)
+    # --- earlier versions -------------------------------------------------------------------------
 
     def take_searches(self) -> dict[Slot, VersionsRequest]:
         """Return the due requests for other nodes' lists of earlier versions, and clear `may_have_older`.
@@ -712,21 +466,13 @@ class Planner:
         """
         found = {}
         for slot in self.may_have_older:
-            if slot in self._behind_bundle:
-                bundle = bundle_key(self._behind_bundle[slot].key)
+            if (model := self._sidecars.version_without_bundle(slot)) is not None:
+                bundle = bundle_key(model.key)
                 found[slot] = VersionsRequest(bundle.kind, bundle.name, bundle.origin)
-            elif self._saves.is_sought(slot) or self._has_earlier_pointer(slot):
+            elif self._saves.is_sought(slot) or self._pointers.may_have_earlier_version(slot):
                 found[slot] = VersionsRequest(slot.kind, slot.name, slot.origin or None)
         self.may_have_older = {}
         return found
-
-    def _has_earlier_pointer(self, slot: Slot) -> bool:
-        """Return whether a slot is a pointer that waits for its target, and may have earlier versions."""
-        only_first_version = [1]  # one author, at sequence 1
-        return (
-            slot in self._awaiting
-            and [rival.sequence for rival in self.query.rivals(slot)] != only_first_version
-        )
 
     def older_version(
         self, slot: Slot, found: Iterable[tuple[Record, object]], now: float
@@ -737,10 +483,8 @@ class Planner:
         `latest.txt` names a model that has not arrived, but an earlier version names the delivered model.
         """
         versions = [version for version, _ in found]
-        if slot in self._behind_bundle:
-            record = next(
-                (bundle for bundle in versions if belongs_to(bundle, self._behind_bundle[slot])), None
-            )
+        if (model := self._sidecars.version_without_bundle(slot)) is not None:
+            record = next((bundle for bundle in versions if belongs_to(bundle, model)), None)
         elif self._saves.is_sought(slot):
             # The newest save is torn. Take this file's version in the last whole one.
             record = self._saves.to_fetch(slot, now)

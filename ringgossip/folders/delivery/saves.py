@@ -30,7 +30,8 @@ from ringgossip.content.saves import is_committed, writing_order
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.content.steps import numbered_folders
-from ringgossip.folders.delivery.steps import Folder, FolderSteps
+from ringgossip.folders.delivery.folder import Folder
+from ringgossip.folders.delivery.steps import FolderSteps
 from ringgossip.folders.delivery.versions import FolderVersions
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback

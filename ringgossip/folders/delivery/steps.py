@@ -5,34 +5,12 @@ Machine A saves `step-5/rank0.pt`, and machine B saves `step-5/rank1.pt`. Such a
 `content/steps.py` finds the steps in the catalog; this module compares them with the files on this node.
 """
 
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from ringgossip._base.text import names_text
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import Record
 from ringgossip.content.steps import Step
-from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.protocol.peer.queries import Queries
-
-
-class Folder(Protocol):
-    """A delivery folder, in which a `Slot` is one path. `Planner` implements and documents these methods."""
-
-    query: Queries
-
-    def slot_of(self, key: ArtifactKey) -> Slot | None: ...
-
-    def expected_slot(self, key: ArtifactKey) -> Slot | None: ...
-
-    def entry(self, slot: Slot) -> Entry | None: ...
-
-    def has(self, slot: Slot, root: str) -> bool: ...
-
-    def has_like(self, slot: Slot) -> bool: ...
-
-    def stays_away(self, slot: Slot, record: Record) -> bool: ...
-
-    def schedule(self, slot: Slot) -> None: ...
+from ringgossip.folders.delivery.folder import Folder
 
 
 class Obstacle(NamedTuple):

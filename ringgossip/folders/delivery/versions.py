@@ -24,7 +24,8 @@ from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import Partners, WholeSaves, is_committed, partners_of
 from ringgossip.content.shards import index_of, partners_by_index
-from ringgossip.folders.delivery.steps import Folder, FolderSteps, Obstacle
+from ringgossip.folders.delivery.folder import Folder
+from ringgossip.folders.delivery.steps import FolderSteps, Obstacle
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
 

@@ -27,7 +27,8 @@ from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.events import ArtifactDelivered
-from ringgossip.folders.delivery.planner import Planner, PutVersion, identity, may_link
+from ringgossip.folders.delivery.links import may_link
+from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
 from ringgossip.net.thread_pools import one_by_one
 from ringgossip.node.delivery.commands import Announcer, Commands
 from ringgossip.node.delivery.dedupe import Dedupe
@@ -406,7 +407,7 @@ class Destination:
     async def _gather(self, files: DeliveryFolder) -> list[_Turn]:
         """Begin the turns of the first dirty slots; return those with a job, and end the others."""
         batch: dict[str, _Turn] = {}
-        for slot in self.planner.pick_slots(_MAX_SMALL_FILES):
+        for slot in self.planner.dirty.pick(_MAX_SMALL_FILES):
             if not is_independent(slot.path, batch):
                 continue
             turn = await self._begin(files, slot)

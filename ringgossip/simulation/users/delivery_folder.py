@@ -8,7 +8,8 @@ from ringgossip.config.settings import DeliverRule
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
-from ringgossip.folders.delivery.planner import Planner, PutVersion, identity, may_link
+from ringgossip.folders.delivery.links import may_link
+from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Content, Entries, Entry, may_append
 from ringgossip.protocol.peer import PeerCore

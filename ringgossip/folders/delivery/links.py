@@ -1,0 +1,58 @@
+"""When a version may be delivered as a symlink to its replica, instead of a copy."""
+
+from ringgossip.config.settings import DeliverRule
+from ringgossip.content.checkpoints import last_file
+from ringgossip.content.pointers import IS_SYMLINK
+from ringgossip.content.record import Record
+from ringgossip.content.shards import index_of
+from ringgossip.protocol.peer.queries import Queries
+
+
+def may_link(rule: DeliverRule, mirrored: bool = False) -> bool:
+    """Return whether a rule delivers symlinks to the node's replicas instead of copies.
+
+    An inbox never does: a link that the program has moved away would follow later versions. Nor does a folder
+    that is also `mirrored`: its program deletes old checkpoints, and `rmtree` refuses a link.
+    """
+    return rule.links and not (rule.once or mirrored)
+
+
+def link_would_run_ahead(record: Record) -> bool:
+    """Return whether a link to a file of a save would show the next save before the rest of that is here.
+
+    A reader would then load the next `model.pt` with the old optimizer state. A link to a folder is safe,
+    because each version of a folder has a path of its own.
+    """
+    # Expect the next save to reuse this name if it has had an earlier version, or is a shard or its
+    # index. `life.since` is the sequence of the name's last withdrawal or expiry, or 0.
+    is_overwritten = record.sequence > record.life.since + 1 or index_of(record.name) is not None
+    return is_overwritten and not record.is_folder
+
+
+def stays_a_link(query: Queries, record: Record, rule: DeliverRule) -> bool:
+    """Return whether to deliver a folder as a symlink because it was one on its author's machine.
+
+    A trainer that resumes here will move its `last` with `ln -sfn`, which cannot replace a real folder.
+    """
+    demands_copies = rule.once or rule.link is False  # `link` is None unless the user has set it.
+    if demands_copies:
+        return False
+    if any(limit.kind == record.kind for limit in query.rule_settings().keep):
+        return False  # `keep:` may evict the replica, and the link would dangle.
+    return record.is_folder and (IS_SYMLINK in record.metadata or _is_unmarked_link(query, record))
+
+
+def _is_unmarked_link(query: Queries, record: Record) -> bool:
+    """Guess whether a folder was a symlink on an author with 0.5.0, which does not set `IS_SYMLINK`.
+
+    `last/` was one if a folder with a checkpoint's name, such as `checkpoint-500/`, has the same content
+    and mtime. `last_file` returns None for any folder without such a name.
+    """
+    is_from_later_release = record.life.parts or record.life.undoable
+    if is_from_later_release or last_file(record.name) is not None:
+        return False
+    twins = (other for other in query.listed(record.kind) if other.root == record.root)
+    return any(
+        twin.life.modified_ns == record.life.modified_ns and last_file(twin.name) is not None
+        for twin in twins
+    )
