@@ -110,55 +110,95 @@ class ArtifactKey(NamedTuple):
 
 
 class Life(NamedTuple):
-    """When a version was made and how long it stays. Records of 0.1.0 and 0.2.0 have the defaults."""
+    """A version's signed attributes: when it was made, how long it stays, and how it relates to others.
 
-    published_at: int = 0  # Unix milliseconds; 0: unknown
-    modified_ns: int = 0  # mtime of the source, or of a folder's newest file; 0: unknown
-    versions: int = 1  # how many versions of the artifact each holder keeps
-    lifetime: int = 0  # seconds from `published_at` until the artifact expires; 0: never
-    pinned: bool = False  # The author exempts the artifact from expiry.
-    # Set in a withdrawal if the author expired the artifact; replicas are then removed.
+    The order of the fields is their encoding, so add new ones at the end. A record of an earlier release
+    lacks the last ones, which then have their defaults.
+
+    The source:
+        published_at: Unix milliseconds; 0: unknown.
+        modified_ns: The mtime of the source, or of a folder's newest file; 0: unknown.
+        preexisting: The source was already there when its shared folder was first scanned.
+        anchor: Marks a routine version (`protocol/routine/`), and names the last one that was not.
+
+    Expiry and other ends:
+        lifetime: Seconds from `published_at` until the artifact expires; 0: never.
+        lifetime_from: `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown.
+        pinned: The author exempts the artifact from expiry.
+        expired: In a withdrawal: the author expired the artifact, so replicas are removed.
+        since: The sequence of the last withdrawal or expiry. Versions up to it are no longer valid.
+        renamed: The file has another name now. A withdrawn name then keeps its history. A name of games may
+            stay listed instead, for the sake of its earlier files, and is only no longer delivered.
+
+    Series, such as `step-100` and `step-200`, which a `newest` rule counts:
+        series: Identifies that rule: see `series_id`.
+        position: The place in the series; 0: `saved_at`. See `protocol/catalog/positions.py`.
+        newest: With `authors: all`, the rule's N.
+        cutoff, cutoff_count: End the older names of other authors too: see `content/cutoffs.py`.
+
+    Earlier versions:
+        versions: How many versions of the artifact each holder keeps.
+        one_version: The publisher asked for one version, so no rule raises `versions`.
+        undoable: Holders keep what this version or end replaces: `protocol/replicas/undo.py`.
+        history_from: Holders may keep the versions from this sequence on (`replicas/trash.py`); 0: none.
+            Unlike `since`, it stays when a mirror ends the name. In a draft, any value but 0 requests that.
+        went_back_from, went_back_at: The version that an older file replaced, and when:
+            `protocol/catalog/going_back.py`.
+
+    Offloads, after which the author has no file:
+        offloaded: No later version replaces this one. Games have epochs instead.
+        last_offloaded: The latest earlier sequence that was offloaded for good, and has not ended.
+        has_offloaded_games: In this epoch or an earlier one. `retire --gone-for` spares them.
+
+    Restarts, for live kinds and shared models (`content/descent.py`):
+        resumed_from: The last sequence that the author knew after its latest restart.
+        resumed_at: When it went on from there, in Unix milliseconds.
+        earlier_runs: Those two for the runs before, newest first.
+
+    Saves of several files:
+        partners: The other files of its save; in an end, its successors: `content/saves.py`.
+        parts: The parts of a checkpoint folder that a scan found: `content/parts.py`.
+        file_names: Like `parts`, but of the exact names, which tell the folders of two ranks apart.
+        folder_length: In a withdrawal of 0.6.0: this many characters of the name are a folder whose files
+            end together.
+
+    Deleted games (`content/descent.py`):
+        deleted_games: The sum of all `Deletion`s from a database so far.
+        deleted_since: Their highest `since`.
+    """
+
+    published_at: int = 0
+    modified_ns: int = 0
+    versions: int = 1
+    lifetime: int = 0
+    pinned: bool = False
     expired: bool = False
-    # The sequence of the last withdrawal or expiry; versions up to that sequence are no longer valid.
     since: int = 0
-    preexisting: bool = False  # The source was already there when its shared folder was first scanned.
-    # Since 0.4.0:
-    series: int = 0  # identifies the `newest` rule that counts the artifact: see `series_id`
-    newest: int = 0  # With `authors: all`, its N. See `content/cutoffs.py`.
-    position: int = 0  # in the series; 0: `saved_at`. See `protocol/catalog/positions.py`.
+    preexisting: bool = False
+    series: int = 0
+    newest: int = 0
+    position: int = 0
     cutoff: int = 0
     cutoff_count: int = 0
-    # The file has another name now. A withdrawn name then keeps its history. A name of games may stay listed
-    # instead, for the sake of its earlier files, and is only no longer delivered.
     renamed: bool = False
-    one_version: bool = False  # The publisher asked for one version, so no rule raises `versions`.
-    # Since 0.5.0:
-    lifetime_from: int = 0  # `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown
-    offloaded: bool = False  # No later version replaces this one. Games have epochs instead.
-    # For live kinds and shared models: the last sequence that the author knew after its latest restart, and
-    # when it went on from there, in Unix milliseconds. See `content/descent.py`.
+    one_version: bool = False
+    lifetime_from: int = 0
+    offloaded: bool = False
     resumed_from: int = 0
     resumed_at: int = 0
-    last_offloaded: int = 0  # the latest earlier sequence that was offloaded for good, and has not ended
-    earlier_runs: bytes = b""  # `resumed_from` and `resumed_at` of the runs before, newest first
-    undoable: bool = False  # Holders keep what this version or end replaces: `protocol/replicas/undo.py`.
-    # Marks a routine version (`protocol/routine/`), and names the last one that was not.
+    last_offloaded: int = 0
+    earlier_runs: bytes = b""
+    undoable: bool = False
     anchor: int = 0
-    parts: bytes = b""  # of a checkpoint folder that a scan found: `content/parts.py`
-    # In a withdrawal of 0.6.0: this many characters of the name are a folder whose files end together.
+    parts: bytes = b""
     folder_length: int = 0
-    has_offloaded_games: bool = False  # in this epoch or an earlier one; `retire --gone-for` spares them
-    # All `Deletion`s from a database so far (`content/descent.py`): their sum, and their highest `since`.
+    has_offloaded_games: bool = False
     deleted_games: int = 0
     deleted_since: int = 0
-    partners: bytes = b""  # the other files of its save; in an end, its successors: `content/saves.py`
-    # The version that an older file replaced, and when: `protocol/catalog/going_back.py`.
+    partners: bytes = b""
     went_back_from: int = 0
     went_back_at: int = 0
-    # Since 0.7.0: like `parts`, but of the exact names, which tell the folders of two ranks apart.
     file_names: bytes = b""
-    # Since 0.8.0: holders may keep the versions from this sequence on (`replicas/trash.py`); 0: none.
-    # Unlike `since`, it stays when a mirror ends the name. In a draft, any other value than 0 requests that.
     history_from: int = 0
 
     @property

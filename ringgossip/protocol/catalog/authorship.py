@@ -1,23 +1,33 @@
 """Publish our own artifacts: assign the sequence and stamp, sign, and persist.
 
-A sequence is persisted before it is announced, so a crash cannot give one sequence to two contents. A fresh
-store may have lost its history. It therefore first completes one catalog exchange (or is alone for ten
-seconds), then continues above every record of its own that it has seen. If an old record with a higher
-sequence turns up later, this store republishes its version above it. A store that was restored from a backup
-has lost part of its history too. It treats each record that it never wrote like one of another store.
+The *sequence* orders one author's versions of a name, and the *stamp* orders those of different authors. A
+record is persisted before it is announced, so a crash cannot give one sequence to two contents. Every record
+takes the next sequence. Withdrawals and amendments also reach the artifact's sidecars.
 
-A withdrawal is numbered and signed like a publication, and a later publication takes the next sequence. So
-does an amendment, which changes a version's retention terms but keeps its stamp, so that it never changes
-which author's version is current. Both also reach the artifact's sidecars. A retired node cannot publish.
+A *leftover* is a file that the first scan of a shared folder found, and that is older than the current
+version, or than the source of our own newest one: say, a model from a rented machine's image.
 
-A leftover is a file that the first scan of a shared folder found, and that is older than the current version.
-Beside another author's version it gets stamp 0, so it displaces nothing, even on older peers. Beside our own,
-from an earlier data folder or a rollback, it is not published. Detecting one needs an up-to-date catalog, so
-after every start such files wait for the first exchange. What is published before the catalog is known is
-judged again once it is. So a file from the first scan ends again if an earlier data folder had ended the same
-content, unless a user has published or pinned it since. A version that our successor had not heard of when it
-saved a later one gets stamp 0 too. A file that is older than the source of our own newest version is a
-leftover as well.
+    what is to be published                            decision                            where
+    anything from a new data folder, which may have    wait for one catalog exchange, or   publish
+      had a predecessor; any file of a first scan        until alone for ten seconds
+    a leftover beside our own version                  publish nothing                     _is_own_leftover
+    what our newest record already says                publish nothing                     _same
+    anything without a valid right to it               refuse                              _refusal
+    a leftover beside another author's version         stamp 0, which displaces nothing    _stamp
+    new retention terms, an expiry, or a rename        keep the stamp, and so the winner   _stamp
+    anything else                                      a stamp above all known ones        _stamp
+
+Records that arrive later may show that such a decision lacked knowledge. A data folder that was restored from
+a backup treats each record that it never wrote like one of an earlier data folder.
+
+    what turns up                                      decision                            where
+    a higher sequence of an earlier data folder        publish ours again, above it        met
+    the same, but ours is only from the backup         let it stand                        _is_from_backup
+    our own earlier end of a file of the first scan    it stays ended, unless a user has   _had_ended
+                                                         published or pinned it since
+    other content under a sequence that we have used   sign above it                       tied
+    another author's version, after we signed blindly  correct our stamp, up or down       judge_again
+    a later save by a node that had not heard of ours  give ours stamp 0                   rival_admitted
 """
 
 from collections import deque
