@@ -1,7 +1,7 @@
 story: old_version
 about: >-
-  Peers of the last release run beside newer ones, which send extra fields. All of them still replicate with
-  each other.
+  Peers run beside those of a future release, which send extra fields, and still replicate with each other.
+  The peers named `older` run this release's code too.
 peers:
   - {count: 4, role: selfplay, want: all, name: current}
   - {count: 2, role: selfplay, want: all, version: older, name: older}
