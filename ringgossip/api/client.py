@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from ringgossip.events import Event
 
 _MAX_IDLE = 4
+ANOTHER_PEER = "; to use another peer, set RINGGOSSIP_DATA to its data folder"
 
 
 def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SILENCE) -> "Client":
@@ -38,15 +39,20 @@ def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SIL
     A call raises `TimedOut` if the peer sends nothing for `patience` seconds.
     Raises `PeerGone` if no peer runs there, and `UsageError` if no data folder is given or found.
     """
+    hint = ""
     # Trying the variable first saves each worker process the import of `config`.
     if data is None and not (data := os.environ.get("RINGGOSSIP_DATA", "").strip()):
         from ringgossip.config.environment import program_data
 
-        data = program_data()
+        data, hint = program_data(), ANOTHER_PEER
         if data is None:
             raise UsageError("no data folder was given: pass the peer's data folder, or set RINGGOSSIP_DATA")
     client = Client(data, patience=patience)
-    client.greet()
+    try:
+        client.greet()
+    except PeerGone as error:
+        error.args = (f"{error}{hint}",)
+        raise
     return client
 
 

@@ -1,8 +1,11 @@
 """`SyncCoordinator`: bring the cluster's data to this node, and return when it is here."""
 
+import os
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from ringgossip._base.compat import StrEnum
@@ -12,7 +15,7 @@ from ringgossip.facade.shapes import DaemonStatus, HealthCheckResult, SyncBacken
 from ringgossip.facade.syncing import SyncFacade
 from ringgossip.results import Artifact
 
-_TIMEOUT: Final = 300.0  # seconds for all models, or all arrays
+_TIMEOUT: Final = 300.0  # seconds for all files of one kind
 _MIN_TIMEOUT: Final = 0.1
 _DELIVERY_TIMEOUT: Final = 10.0  # for the links to games that have arrived
 
@@ -78,10 +81,13 @@ class SyncCoordinator:
     async def sync_games(
         self, sources: Iterable[str] | None = None, board_types: Iterable[str] | None = None
     ) -> SyncStats:
-        """Download all games, or those of these boards."""
+        """Download the games of these boards; by default those that this node delivers, or else all."""
         stats, began, local = SyncStats("games"), time.monotonic(), self._facade._local
-        node = await in_thread(lambda: local.get().name)
         boards: list[str | None] = [*(board_types or ())]
+        if not boards:
+            with suppress(UsageError):  # This node delivers no games.
+                return self._finish(await self._fetch_delivered_games(), began)
+        node = await in_thread(lambda: local.get().name)
         for board in boards or [None]:
             response = await self._facade.sync("games", [node], board_type=board)
             counts = dict(response.details["counts"])
@@ -109,7 +115,7 @@ class SyncCoordinator:
                 stats.files_failed += 1
                 stats.errors.append(f"no model has {model_id} in its name")
         names = (model.name for model in listed if not ids or any(part in model.name for part in ids))
-        return await self._fetch(stats, "models", names, listed)
+        return await self._fetch(stats, "models", names, listed, are_named=bool(ids))
 
     async def sync_training_data(
         self, sources: Iterable[str] | None = None, max_age_hours: float = 168
@@ -162,8 +168,31 @@ class SyncCoordinator:
     async def _listed(self, kind: str) -> list[Artifact]:
         return list(await in_thread(lambda: self._facade._local.get().artifacts(kind)))
 
+    async def _fetch_delivered_games(self) -> SyncStats:
+        """Wait for the deliveries. A `sync` would download all other trainers' merged databases too."""
+        stats = SyncStats("games")
+        missing = {games.text for games in await self._listed("games") if not games.complete}
+        try:
+            await self._facade._local.call("wait_for_all", "games", timeout=_TIMEOUT)
+        except PeerGone:
+            raise
+        except (OperationFailed, TimedOut) as error:
+            stats.files_failed += 1  # The error says how many more there are.
+            stats.errors.append(str(error))
+        for games in await self._listed("games") if missing else ():
+            if games.complete and games.text in missing:
+                stats.files_synced += 1
+                stats.bytes_transferred += games.size
+        return stats
+
     async def _fetch(
-        self, stats: SyncStats, kind: str, names: Iterable[str], listed: list[Artifact]
+        self,
+        stats: SyncStats,
+        kind: str,
+        names: Iterable[str],
+        listed: list[Artifact],
+        *,
+        are_named: bool = False,
     ) -> SyncStats:
         """Wait for each name. A `sync` would download the outdated versions of all other trainers too."""
         began = time.monotonic()
@@ -179,7 +208,9 @@ class SyncCoordinator:
                 stats.files_failed += 1
                 stats.errors.append(str(error))
                 continue
-            if found.warning:  # Only an older version is here.
+            if not are_named and not await in_thread(partial(os.path.lexists, found.path)):
+                continue  # A program has taken it from an inbox, as the clean-up does with old candidates.
+            if found.warning:  # Only an older version is here, or none.
                 stats.files_failed += 1
                 stats.errors.append(found.warning)
             elif (found.text, found.sequence) not in here:

@@ -11,7 +11,7 @@ from typing import Any
 
 import ringgossip
 from ringgossip._base.locations import used_data
-from ringgossip.api.client import Client
+from ringgossip.api.client import ANOTHER_PEER, Client
 from ringgossip.api.connection import SILENCE
 from ringgossip.api.verbs import VERBS
 from ringgossip.config import load_config
@@ -98,7 +98,7 @@ class LocalPeer:
                 return None
             if self._given:
                 raise
-            raise PeerGone(f"{error}; to use another peer, set RINGGOSSIP_DATA to its data folder") from None
+            raise PeerGone(f"{error}{ANOTHER_PEER}") from None
 
     def _configuration(self) -> Path | None:
         if self._config is not None:

@@ -34,6 +34,8 @@ def test_program_finds_the_peer_of_the_guide_from_any_folder(cluster, tmp_path, 
     node.stop()
     with pytest.raises(PeerGone, match="RINGGOSSIP_DATA"):
         asyncio.run(SyncFacade().sync("models"))
+    with pytest.raises(PeerGone, match="RINGGOSSIP_DATA"):
+        ringgossip.connect()
 
 
 def test_coordinator_fetches_what_is_asked_for_and_counts_it(cluster, tmp_path, caplog):
@@ -63,6 +65,28 @@ def test_coordinator_fetches_what_is_asked_for_and_counts_it(cluster, tmp_path, 
     for _ in range(2):
         asyncio.run(facade.sync("games"))
     assert caplog.text.count("without targets") == 1
+
+
+def test_full_sync_leaves_out_what_the_delivery_rules_leave_out(cluster, tmp_path):
+    deliver = [
+        {"kind": "games", "folder": str(tmp_path / "games"), "exclude": ["merged.jsonl"]},
+        {"kind": "models", "folder": str(tmp_path / "inbox"), "once": True},
+    ]
+    author = cluster.node("author", copies=0).start()
+    reader = cluster.node("reader", want=[], copies=0, role="backbone", deliver=deliver).start()
+    for kind, name in ("games", "played.jsonl"), ("games", "merged.jsonl"), ("models", "candidate.bin"):
+        (tmp_path / name).write_text(f'["{name}"]\n')
+        author.client.publish(kind, tmp_path / name)
+    until(lambda: len(reader.catalog()) == 3 and all(found.holders for found in reader.catalog().values()))
+    reader.client.wait_for("models", "candidate.bin", delivered=True)
+    (tmp_path / "inbox/candidate.bin").unlink()
+    coordinator = SyncCoordinator(SyncFacade(reader.data))
+
+    results = asyncio.run(coordinator.full_cluster_sync()).categories.values()
+    assert [found.name for found in reader.client.artifacts(complete=False)] == ["merged.jsonl"]
+    assert (tmp_path / "games/author/played.jsonl").exists()
+    assert [(stats.files_failed, stats.errors) for stats in results] == [(0, [])] * 3
+    assert asyncio.run(coordinator.sync_models(["candidate"])).files_failed == 1
 
 
 @pytest.mark.parametrize("normalise", [str, str.upper])
