@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 Captured = pytest.CaptureFixture[str]
 BUG = BUGS["no_epoch_is_signed"]
-SEED = 7  # the first whose story shows that bug
+SEED = 38  # Its story shows that bug, and the one before does not.
 
 
 def simulate(capsys: Captured, *arguments: object, code: int) -> dict[str, Any]:
