@@ -12,7 +12,7 @@ import yaml
 from ringgossip.node.delivery.prefixes import Prefixes
 from ringgossip.node.sharing.old_names import OldNames
 from tests.search.game_folders import listed
-from tests.search.hosts import COMMON, PLAYER, TRAINER, add_games, count_games, draw_hosts
+from tests.search.hosts import COMMON, MERGED, PLAYER, TRAINER, add_games, count_games, draw_hosts
 from tests.search.playing import Play
 from tests.search.scenarios import on, problems
 
@@ -146,3 +146,14 @@ def test_prefix_stays_listed_and_returns_when_the_longer_file_is_withdrawn(path,
         assert count_games(b) == count_games(c) == Counter("1")
 
     story(tmp_path)
+
+
+@on(a=PLAYER, b=TRAINER, c=TRAINER)
+async def test_players_games_arrive_although_a_trainer_has_published_them_as_merged(start, a, b, c):
+    await a.stop()
+    played = add_games(a.games / MERGED, "played")
+    shutil.copy2(played, b.games / MERGED)
+    await trio.sleep(15)
+    await start(a)
+    await trio.sleep(30)
+    assert count_games(b) == count_games(c) == Counter(["played"])

@@ -30,6 +30,7 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.filters import Filter, filters_of
 from ringgossip.folders.sharing.settling import Seen
 from ringgossip.folders.sharing.turns import MAX_WAIT
 from ringgossip.protocol.catalog.authorship import ALONE, UNHEARD
@@ -110,7 +111,22 @@ class Copies:
         equal = [record for record in self.equal_to(name, root) if self._carried_by(record)]
         if any(record.origin == self._node for record in equal):
             return None
-        return next(iter(equal), None)
+        return next((record for record in equal if self._reaches_readers_of(name, record)), None)
+
+    def _reaches_readers_of(self, name: str, version: Record) -> bool:
+        """Return whether each member whose filters select a name also selects this equal version.
+
+        rsync has copied a player's database to a trainer, which has published it under a name that the other
+        trainers exclude. They get those games only if the player publishes them too.
+        """
+
+        def selects(filters: Iterable[Filter], published_as: str) -> bool:
+            return any(wanted.matches(self._kind, published_as, version.metadata) for wanted in filters)
+
+        if version.name == name:
+            return True
+        readers = {filters_of(member.facts.abilities) for member in self._query.members()}
+        return all(selects(filters, version.name) for filters in readers if selects(filters, name))
 
     def is_orphan(self, name: str) -> bool:
         """Return whether a copy's original was withdrawn or retired, and no author lists it or its name."""
