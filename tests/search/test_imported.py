@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections import Counter
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -157,3 +158,20 @@ async def test_players_games_arrive_although_a_trainer_has_published_them_as_mer
     await start(a)
     await trio.sleep(30)
     assert count_games(b) == count_games(c) == Counter(["played"])
+
+
+@pytest.mark.parametrize("grows", [False, True])
+@pytest.mark.parametrize(("old", "new"), list(permutations([COMMON, "selfplay/job/g.jsonl"])))
+def test_rename_into_another_delivery_folder_doubles_no_game(old, new, grows, tmp_path):
+    @on(a=PLAYER, b=TRAINER)
+    async def story(start, a, b):
+        file = add_games(a.games / old, "1")
+        await trio.sleep(15)
+        (a.games / new).parent.mkdir(exist_ok=True)
+        file.rename(a.games / new)
+        if grows:
+            add_games(a.games / new, "2")
+        await trio.sleep(30)
+        assert count_games(b) == Counter("12" if grows else "1")
+
+    story(tmp_path)

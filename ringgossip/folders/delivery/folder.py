@@ -2,6 +2,7 @@
 
 from typing import Protocol
 
+from ringgossip.config import DeliverRule
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.catalog.choice import Slot
@@ -30,6 +31,9 @@ class Folder(Protocol):
     def stays_away(self, slot: Slot, record: Record) -> bool: ...
 
     def since(self, slot: Slot) -> float: ...
+
+    def rule_for(self, name: Slot | ArtifactKey) -> DeliverRule | None:
+        """Return the first rule that matches a name."""
 
     def is_excluded(self, key: ArtifactKey) -> bool: ...
 

@@ -101,7 +101,7 @@ class Planner:
         )
         self._saves = SaveDeliveries(self)
         self._sidecars = SidecarDeliveries(self)
-        self._renames = Renames(self)
+        self._renames: Renames = Renames(self, lambda: (other._renames for other in all_()))
         # Slot with several authors -> (its rivals, the latest fetchable version), as of its last check.
         self._contested: dict[Slot, tuple[list[Record], Record | None]] = {}
         self._living: dict[str, bool] = {}  # whether each of those authors was alive at the last check

@@ -4,7 +4,8 @@ A player renames `current.db` to `done-1.db`. The end of the old name may arrive
 the old path were removed at once, a trainer would find those games under neither name.
 """
 
-from posixpath import basename
+from collections.abc import Callable, Iterable, Iterator
+from posixpath import basename, splitext
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.delivery.folder import Folder
@@ -16,7 +17,9 @@ from ringgossip.protocol.catalog.delivered import Entry
 class Renames:
     """The old paths of renamed files in one delivery folder."""
 
-    def __init__(self, folder: Folder) -> None:
+    def __init__(self, folder: Folder, all_: Callable[[], Iterable["Renames"]]) -> None:
+        """`all_` returns those of all folders of this peer: another rule may deliver the new name."""
+        self._all = all_
         self._folder = folder
         self._query = folder.query
         # The old slots of renamed files, until the new name is delivered. The key is the file's root or, for
@@ -35,8 +38,9 @@ class Renames:
     def placed(self, slot: Slot, record: Record) -> None:
         """Mark the old paths that may have waited for this delivery."""
         rename_key = record.origin if KINDS[slot.kind].has_games else record.root.hex()
-        for old in self._old_names.pop(rename_key, ()):
-            self._folder.mark(old)
+        for renames in self._all() if self._dedupes(record.key) else [self]:
+            for old in renames._old_names.pop(rename_key, ()):
+                renames._folder.mark(old)
 
     def decide(self, slot: Slot, entry: Entry) -> Otherwise:
         """Decide whether to remove the old path of a file that its author has renamed.
@@ -46,21 +50,40 @@ class Renames:
         """
         renamed = self._query.record(entry.key)
         root = "" if renamed is None else renamed.root.hex()
-        if any(self._query.is_current_name(other.key) for other in self._folder.entries.with_root(root)):
-            return Otherwise.REMOVE
-        # A file of *games* (training data in SQLite or JSON Lines) may have grown since the rename, and then
-        # has another root. Its author has verified that the new name has all games of the old one.
-        has_games = KINDS[slot.kind].has_games
-        if has_games and any(
-            self._may_continue(entry, other) for other in list(self._folder.entries.values())
-        ):
+        if any(self._successors(entry, root)) or self._is_in_other_folder(entry, root):
             return Otherwise.REMOVE
         # A trainer's `canonical.db` has become `games/canonical.db`, which this folder will never get.
         moved = self._excluded.get(entry.key._replace(name=basename(entry.key.name)))
         if moved is not None and self._folder.is_excluded(moved) and self._query.is_current_name(moved):
             return Otherwise.REMOVE
-        self._old_names.setdefault(entry.key.origin if has_games else root, {})[slot] = None
+        self._old_names.setdefault(entry.key.origin if KINDS[slot.kind].has_games else root, {})[slot] = None
         return Otherwise.RENAMED
+
+    def _is_in_other_folder(self, old: Entry, root: str) -> bool:
+        """Return whether another folder may have these renamed games, with `dedupe` in both rules.
+
+        `top.jsonl` has become `done/top.jsonl`, which another rule delivers. Programs search both folders.
+        """
+        suffix = splitext(old.key.name)[1]  # A busy database says nothing about the arrival of JSON Lines.
+        return self._dedupes(old.key) and any(
+            splitext(other.key.name)[1] == suffix and renames._dedupes(other.key)
+            for renames in self._all()
+            if renames is not self
+            for other in renames._successors(old, root)
+        )
+
+    def _dedupes(self, key: ArtifactKey) -> bool:
+        rule = self._folder.rule_for(key)
+        return rule is not None and rule.dedupes_games
+
+    def _successors(self, old: Entry, root: str) -> Iterator[Entry]:
+        """Yield the deliveries in this folder that may be `old` under its new name."""
+        entries = self._folder.entries
+        yield from (other for other in entries.with_root(root) if self._query.is_current_name(other.key))
+        # A file of *games* (training data in SQLite or JSON Lines) may have grown since the rename, and then
+        # has another root. Its author has verified that the new name has all games of the old one.
+        if KINDS[old.key.kind].has_games:
+            yield from (other for other in list(entries.values()) if self._may_continue(old, other))
 
     def _may_continue(self, old: Entry, other: Entry) -> bool:
         """Return whether `other` may be `old` renamed: a current file of its author, and no older."""
