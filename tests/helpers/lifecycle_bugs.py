@@ -26,9 +26,9 @@ from ringgossip.protocol.replicas.awaiting import Awaiting
 from ringgossip.protocol.replicas.backups import Backups
 from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.protocol.replicas.eviction import Eviction
 from ringgossip.protocol.replicas.guard import Guard, Obstacle, Unmet
 from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.protocol.replicas.trash import Trash
 from ringgossip.simulation.users import delivery_folder
@@ -164,7 +164,7 @@ BUGS = {
     ),
     "blocked_keep_is_not_reported": Bug(
         "reports_true: `keep:` is exceeded, and `status` is silent",
-        Retention,
+        Eviction,
         "problems",
         returns(()),
     ),

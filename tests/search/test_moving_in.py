@@ -133,7 +133,7 @@ async def test_drain_publishes_a_copy_whose_holders_do_not_pledge(start, a, b, c
     await copied(a, b)
     await trio.sleep(120)
     for holder in a, c:
-        holder.peer._engine.core.machines.retention.receive = lambda *_: []
+        holder.peer._engine.core.machines.eviction.receive = lambda *_: []
     assert not (await b.peer.drain(30)).complete
     assert "b/job.db" in listed(c)
 

@@ -12,7 +12,7 @@ from ringgossip._base import passes
 from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.protocol.catalog import anti_entropy
 from ringgossip.protocol.peer import on_records
-from ringgossip.protocol.replicas import repair, retention
+from ringgossip.protocol.replicas import eviction, repair
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.wire.messages import Records
@@ -27,7 +27,7 @@ def _hundreds_are_many(monkeypatch):
     monkeypatch.setattr(passes, "FEW", 20)
     monkeypatch.setattr(passes, "_REST", 100.0)
     monkeypatch.setattr(repair, "_SLICE", 2)
-    monkeypatch.setattr(retention, "_SLICE", 2)
+    monkeypatch.setattr(eviction, "_SLICE", 2)
 
 
 def cluster(trainer=RULES, player=RULES):

@@ -99,14 +99,14 @@ def test_one_keeper_is_enrolled_if_several_could_be(enrolled, keepers):
 
 def test_token_nodes_cannot_answer_in_place_of_the_enrolled_keeper():
     world = cluster(*trainers(1, newest=1), *trainers(1, "silent"), *trainers(2, "rented", joined=True))
-    core(world, 2).machines.retention._answer = lambda *_: []
+    core(world, 2).machines.eviction._answer = lambda *_: []
     play(world, range(3), rest=300.0)
     assert held(world.nodes[1]) == {0, 1, 2}
 
 
 def test_silent_keeper_is_passed_over():
     world = cluster(*trainers(1, newest=1), *trainers(3, "archive"))
-    core(world, 2).machines.retention._answer = lambda *_: []
+    core(world, 2).machines.eviction._answer = lambda *_: []
     play(world, range(8), rest=200.0)
     assert held(world.nodes[1]) == {7}
 

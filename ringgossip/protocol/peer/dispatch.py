@@ -100,7 +100,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.HoldingsWanted, wire.HoldingsList], on_copies.holdings_received),
     **_message([wire.AbsentHolder], lambda m, x, peer, _, now: m.awaiting.reported(x, peer, now)),
     **_message([wire.Relayed], on_copies.relayed),
-    **_message([wire.PledgeWanted], lambda m, x, peer, _, now: m.retention.receive(x, peer, now)),
+    **_message([wire.PledgeWanted], lambda m, x, peer, _, now: m.eviction.receive(x, peer, now)),
     **_message([wire.Pledged], on_copies.pledged),
     **_message([wire.VerifyWanted], lambda m, x, peer, _, now: m.verification.receive(x, peer)),
     **_message([wire.Verified], lambda m, x, peer, _, now: m.verification.receive(x, peer)),

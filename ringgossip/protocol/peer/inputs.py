@@ -166,7 +166,7 @@ class PeerCore:
         before, keep = m.rules.facts(), m.rules.settings.keep
         out = m.rules.change_settings(settings, now)
         if settings.keep != keep:
-            m.retention.rules_changed(now)
+            m.eviction.rules_changed(now)
         m.keep.tick(now)
         m.retention_rules.changed(None, now)
         m.trash.limits_changed(now)
@@ -206,7 +206,7 @@ class PeerCore:
         disk = m.trash.as_free(disk)
         out = m.rules.disk_changed(disk, now)
         m.undo.disk_measured(now)
-        m.retention.disk_measured(now)
+        m.eviction.disk_measured(now)
         out += m.backups.disk_measured(now)
         if disk is not None and was is not None and disk.free > was.free:
             out += m.transfer.room_made(disk.free - was.free, now)
@@ -604,7 +604,7 @@ class PeerCore:
         if m.bucket.uploads.hurry_if_ours(record, now):
             return finish(m, [], now)  # Otherwise we would download it again, to upload it.
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its source was deleted")
-        return finish(m, m.retention.release(removal, now), now)
+        return finish(m, m.eviction.release(removal, now), now)
 
     def release_rotated(self, record: Record, now: float) -> list[Effect]:
         """Release our copy of a checkpoint that was deleted from a mirrored folder, even the only one."""

@@ -55,6 +55,7 @@ from ringgossip.protocol.replicas.departed import Departed
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.endings import Endings
+from ringgossip.protocol.replicas.eviction import Eviction
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.extraction import Extraction
 from ringgossip.protocol.replicas.guard import Guard
@@ -69,7 +70,6 @@ from ringgossip.protocol.replicas.recall import Recall
 from ringgossip.protocol.replicas.relaying import Relaying
 from ringgossip.protocol.replicas.repair import Pushes, Repair
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
-from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.protocol.replicas.survivors import Substitution, Survivors
@@ -385,15 +385,15 @@ class Machines:
             hand_over=lambda record: self.earlier.hand_over(record),
         )
         self.rebalancing = Rebalancing(context)
-        self.retention = Retention(
+        self.eviction = Eviction(
             context, keep=self.keep, guard=self.guard, rebalancing=self.rebalancing, needs=lambda: self.needs
         )
-        self.backups: Backups = Backups(context, guard=self.guard, retention=self.retention)
+        self.backups: Backups = Backups(context, guard=self.guard, eviction=self.eviction)
         self.earlier: EarlierVersions = EarlierVersions(
             context,
             history=self.history,
             guard=self.guard,
-            retention=self.retention,
+            eviction=self.eviction,
             awaiting=self.awaiting,
             flags=restored.flags,
         )
@@ -409,7 +409,7 @@ class Machines:
             unsent=self.unsent_versions,
             is_uploading=lambda: self.bucket.uploads.is_uploading(),
         )
-        self.verification = Verification(context, self.retention)
+        self.verification = Verification(context, self.eviction)
         self.survivors = Survivors(context, self.history, self.repair, self.earlier)
         self.relaying = Relaying(
             context,
@@ -500,7 +500,7 @@ class Machines:
         timed: tuple[Machine, ...] = (
             self.breakers, self.dialing, self.overlay, self.rules, self.serving, self.replica_map,
             self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests, self.pushes,
-            self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
+            self.repair, self.eviction, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
             self.announcing, self.batches, self.backups, self.awaiting, self.trash, self.ranking,

@@ -214,7 +214,7 @@ def drop_superseded(m: Machines, now: float) -> Out:
 
 def no_longer_held(m: Machines, record: Record, now: float) -> Out:
     """Notify the other state machines and peers that we no longer hold this version."""
-    m.retention.gone(record)
+    m.eviction.gone(record)
     changed_here(m, record.key, now)
     m.unsent_versions.recount(record.key)
     m.archiving.consider(record, now)
@@ -318,7 +318,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
         if record is not None:
             out += m.survivors.copy_found(record.key, now)
             m.rules.copies_changed(record)
-            m.retention.holders_changed(record.key)
+            m.eviction.holders_changed(record.key)
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
                 out += [] if m.rules.wanting(record) else m.transfer.unwant(record.key, now)
             out += m.transfer.copy_confirmed(record.key, holder, now)
@@ -334,7 +334,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
 def rescanned(m: Machines, notice: Rescanned, now: float) -> Out:
     """Have the other copies of an artifact counted again."""
     m.repair.holders_changed(notice.record.key)
-    m.retention.holders_changed(notice.record.key)
+    m.eviction.holders_changed(notice.record.key)
     return []
 
 
@@ -377,7 +377,7 @@ def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: 
 def pledged(m: Machines, message: Pledged, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a holder's answer to a drain or an eviction."""
     m.drain.pledged(message, sender, now)
-    return m.retention.receive(message, sender, now)
+    return m.eviction.receive(message, sender, now)
 
 
 def location_requested(m: Machines, message: PlaceWanted, sender: PeerId, source: Source, now: float) -> Out:

@@ -26,7 +26,7 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.earlier.member_up(notice.peer, now)
     m.rules.member_up(notice.peer, now)
     was_awaited = m.awaiting.member_up(notice.peer)
-    m.retention.member_up(notice.peer, now)
+    m.eviction.member_up(notice.peer, now)
     m.backups.member_up(notice.peer, now, was_awaited=was_awaited)
     m.transfer.backlog.member_up(notice.peer, now)
     m.remembered.members_changed(now)

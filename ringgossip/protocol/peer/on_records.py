@@ -414,7 +414,7 @@ def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) ->
         m.rules.reconsider(record, now)
     m.expiry.check(record, now)
     m.keep.changed(key, now)
-    m.retention.rules_changed(now)
+    m.eviction.rules_changed(now)
     if key.origin == m.name:
         out += m.authorship.pin(ticket, record, pinned, now)
     else:

@@ -142,7 +142,7 @@ class Queries(MemberQueries):
         self.trash_budget = m.trash.budget
         self.predecessors = m.predecessors.kept
         self.extractable = m.extraction.candidates
-        self.has_share = m.retention.has_share
+        self.has_share = m.eviction.has_share
         self.is_pinned = m.flags.is_pinned
         self.is_overtaken = m.flags.is_overtaken
         self.overwrite_obstacle = m.guard.overwrite_obstacle
@@ -352,8 +352,8 @@ class Queries(MemberQueries):
             *m.repair.problems(now),
             *m.awaiting.problems(now),
             *m.drain.problems(now),
-            *m.retention.problems(),
-            *m.retention.notes(now),
+            *m.eviction.problems(),
+            *m.eviction.notes(now),
             *m.backups.problems(),
             *m.extraction.problems(),
             *m.clean_ups.problems(),

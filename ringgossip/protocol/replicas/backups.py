@@ -13,7 +13,7 @@ The machine's own work comes first:
 - When this node is no longer chosen, as after another holder's return, its copy is *surplus*. The copy is
   removed, or its first download is cancelled and deleted (`_check`).
 
-This module only proposes removals. `retention.py` then asks other holders for *pledges*, which are promises
+This module only proposes removals. `eviction.py` then asks other holders for *pledges*, which are promises
 to keep their copies for ten minutes, and `guard.py` decides.
 
 The *visible* version of an artifact is the newest complete one on this node.
@@ -32,8 +32,8 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, WantChanged
 from ringgossip.protocol.policy.eligibility import YES, No, Verdict
 from ringgossip.protocol.replicas.claims import Claim
+from ringgossip.protocol.replicas.eviction import Eviction
 from ringgossip.protocol.replicas.guard import Guard
-from ringgossip.protocol.replicas.retention import Retention
 
 _LEARNING: Final = 30.0  # seconds after the start to wait for the holdings of members that have no link
 _LEARNING_POLL: Final = 1.0
@@ -49,12 +49,12 @@ _COOLDOWN: Final = 86400.0
 class Backups:
     """The state machine that admits backup copies, and proposes their removal."""
 
-    def __init__(self, context: Context, *, guard: Guard, retention: Retention) -> None:
+    def __init__(self, context: Context, *, guard: Guard, eviction: Eviction) -> None:
         self._context = context
         self._rules = context.rules
         self._versions = context.versions
         self._guard = guard
-        self._retention = retention
+        self._eviction = eviction
         # When to check next whether all members have reported their holdings; NEVER once that wait is over.
         self._learn_at = context.started_at + context.settings.replicas.first_choice
         self._learn_until = context.started_at + _LEARNING
@@ -202,10 +202,10 @@ class Backups:
             if proposed == _BATCH or self._rules.fits(record.kind, room):
                 continue
             removal = RemoveCopy(record, Cause.NO_ROOM, "this machine needs the room of its backup copies")
-            if self._retention.lacks_holders(removal, now):
+            if self._eviction.lacks_holders(removal, now):
                 if self._rules.is_backup_copy(record) and not self._rules.fits(record.kind, needed):
                     self._stuck.append(record)
-            elif requests := self._retention.release(removal, now):
+            elif requests := self._eviction.release(removal, now):
                 out += requests
                 needed -= record.size
                 proposed += 1
@@ -249,8 +249,8 @@ class Backups:
         out: Out = []
         for record in filter(self._is_removable_alone, held):
             removal = RemoveCopy(record, Cause.SURPLUS, "it has enough copies without this one")
-            if not self._retention.lacks_holders(removal, now):
-                out += self._retention.release(removal, now)
+            if not self._eviction.lacks_holders(removal, now):
+                out += self._eviction.release(removal, now)
                 self._to_check[key] = None  # Check again later, because a holder may refuse its pledge.
         return out
 

@@ -39,10 +39,10 @@ from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import rendezvous, selects
 from ringgossip.protocol.replicas.awaiting import Awaiting
+from ringgossip.protocol.replicas.eviction import Eviction
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.replica_map import entry_of
-from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.requests.answers import Short
 from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
 
@@ -111,7 +111,7 @@ class EarlierVersions:
         *,
         history: History,
         guard: Guard,
-        retention: Retention,
+        eviction: Eviction,
         awaiting: Awaiting,
         flags: flag_rows.FlagRows,
     ) -> None:
@@ -127,7 +127,7 @@ class EarlierVersions:
         self._transfer = context.transfer
         self._history = history
         self._guard = guard
-        self._retention = retention
+        self._eviction = eviction
         self._awaiting = awaiting
         self._had = flag_rows.removed_versions(flags)  # artifact -> `_version` -> why we removed it
         self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
@@ -155,7 +155,7 @@ class EarlierVersions:
     def _advance_hand_over(self, record: Record, newest: Record, now: float) -> Out:
         """Begin to remove our copy if enough other nodes hold it; otherwise offer it to them."""
         removal = RemoveCopy(record, Cause.NO_ROOM, "another node has its deleted games now")
-        return self._retention.release(removal, now) or self._offer(record, newest, self._wanted(record), now)
+        return self._eviction.release(removal, now) or self._offer(record, newest, self._wanted(record), now)
 
     def _end_hand_overs(self, key: ArtifactKey) -> Out:
         """Clear the marks of `hand_over` for the versions of an artifact that are no longer here."""
@@ -345,7 +345,7 @@ class EarlierVersions:
         if not is_unused or len(self._places(record)) < self._wanted(record):
             return []
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its file was begun again")
-        return self._retention.release(removal, now)
+        return self._eviction.release(removal, now)
 
     # --- receiving --------------------------------------------------------------------------------
 

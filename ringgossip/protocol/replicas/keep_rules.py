@@ -1,7 +1,7 @@
 """Apply this node's `keep:` rules: which copies may be evicted, and which are not worth downloading.
 
 A rule in node.yaml limits the replicas of one kind: to the `newest` N, to an age in `seconds`, or to a total
-of `bytes`. Our own and pinned artifacts are exempt. `retention.py` carries out the evictions.
+of `bytes`. Our own and pinned artifacts are exempt. `eviction.py` carries out the evictions.
 
 A node with `newest: 2` joins a cluster that has `step-1` to `step-500`. It should not download 498
 checkpoints only to evict them. So each kind has two windows (`keep_window.py`): one over the copies that are

@@ -21,8 +21,8 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out, VerifyCopy
 from ringgossip.protocol.policy.eligibility import Candidate, may_push
+from ringgossip.protocol.replicas.eviction import Eviction
 from ringgossip.protocol.replicas.replica_map import entry_of
-from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.wire.messages import Verified, VerifyWanted
 
 # Seconds between repeats of a request: it may be lost with its link, and a copy that failed may have been
@@ -51,14 +51,14 @@ class Check:
 class Verification:
     """Both sides of a verification. It has no timer: the task of `offload` calls `advance`."""
 
-    def __init__(self, context: Context, retention: Retention) -> None:
+    def __init__(self, context: Context, eviction: Eviction) -> None:
         self._membership = context.membership
         self._unsent = context.unsent
         self._rules = context.rules
         self._versions = context.versions
         self._replica_map = context.replica_map
         self._placement = context.placement
-        self._retention = retention
+        self._eviction = eviction
         self._is_pulled = context.serving.is_pulled
         self._checks: list[Check] = []
         self._hashing: dict[bytes, dict[PeerId, None]] = {}  # entry -> peers waiting for the result
@@ -173,6 +173,6 @@ class Verification:
         The answer is yes only if the copy is `intact`, and we can pledge it.
         """
         entry = entry_of(record)
-        granted = intact and self._retention.pledge_verified(record, now)
+        granted = intact and self._eviction.pledge_verified(record, now)
         waiting = self._hashing.pop(entry, {})
         return [effect for peer in waiting for effect in self._unsent.say(peer, Verified(entry, granted))]

@@ -176,9 +176,9 @@ def test_extract_is_pledged_for_its_predecessor_while_a_later_version_is_here():
     job, extract = node.begin(), node.extract()
     node.cores["here"].extracted(job, extract, 0.0)
     request = PledgeWanted(entry_of(node.first), True), node.cores["spot"].me, 0.0
-    assert node.m.retention.receive(*request)[0].copies == ((entry_of(node.first), extract),)
+    assert node.m.eviction.receive(*request)[0].copies == ((entry_of(node.first), extract),)
     node.m.versions.lost(node.third)
-    assert not node.m.retention.receive(*request)[0].message.granted
+    assert not node.m.eviction.receive(*request)[0].message.granted
 
 
 def test_extract_is_not_delivered():

@@ -66,7 +66,7 @@ def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[R
     while (pending := list(filter(m.inventory.holds, pending))) and m.tasks.now < deadline:
         out: Out = []
         for record in pending:
-            out += m.retention.release(RemoveCopy(record, cause, _REASON), m.tasks.now)
+            out += m.eviction.release(RemoveCopy(record, cause, _REASON), m.tasks.now)
         yield Pause(out, deadline)
     return staying | {
         record: obstacle(record) or f"no other node pledged to keep it; {FORCE}" for record in pending

@@ -143,16 +143,16 @@ def test_pledging_and_evicting_are_mutually_exclusive() -> None:
     entry = entry_of(record)
 
     def answer() -> list[bool]:
-        out = peer.machines.retention.receive(PledgeWanted(entry), core(world, 2).me, now)
+        out = peer.machines.eviction.receive(PledgeWanted(entry), core(world, 2).me, now)
         return [isinstance(effect, SendPledges) for effect in out]
 
     assert answer() == [True]
-    peer.machines.retention._scan_at = now
-    peer.machines.retention.wake(now)
-    assert entry[:32] not in peer.machines.retention._leaving, "it pledged to keep it"
+    peer.machines.eviction._scan_at = now
+    peer.machines.eviction.wake(now)
+    assert entry[:32] not in peer.machines.eviction._leaving, "it pledged to keep it"
     peer.machines.guard._pledges.clear()
-    peer.machines.retention._scan_at = now
-    peer.machines.retention.wake(now)
+    peer.machines.eviction._scan_at = now
+    peer.machines.eviction.wake(now)
     assert answer() == [False]
 
 
@@ -163,7 +163,7 @@ def test_author_does_not_pledge_a_file_that_it_is_offloading() -> None:
         request = PledgeWanted(
             entry_of(publish_with(world, 0, "models", name, life=Life(offloaded=offloaded)))
         )
-        out = core(world, 0).machines.retention.receive(request, core(world, 1).me, world.nodes[0].clock())
+        out = core(world, 0).machines.eviction.receive(request, core(world, 1).me, world.nodes[0].clock())
         return any(isinstance(effect, SendPledges) for effect in out)
 
     assert is_pledged("kept.pth", offloaded=False)
@@ -220,9 +220,7 @@ def test_later_version_does_not_satisfy_an_exact_pledge() -> None:
     [kept] = peer.machines.versions.kept()
 
     def pledges(exact: bool) -> bool:
-        [answer] = peer.machines.retention.receive(
-            PledgeWanted(entry_of(kept), exact), core(world, 2).me, now
-        )
+        [answer] = peer.machines.eviction.receive(PledgeWanted(entry_of(kept), exact), core(world, 2).me, now)
         return isinstance(answer, SendPledges)
 
     assert pledges(exact=True)
@@ -233,7 +231,7 @@ def test_later_version_does_not_satisfy_an_exact_pledge() -> None:
 def test_unsolicited_pledge_is_ignored() -> None:
     world = keepers(None, Keep(kind="models", newest=2), None, None)
     fill(world)
-    machine, node = core(world, 1).machines.retention, world.nodes[1]
+    machine, node = core(world, 1).machines.eviction, world.nodes[1]
     machine.rules_changed(node.clock())
     out = machine.wake(node.clock() + 4.0)
     asked = [effect.to for effect in out if isinstance(effect, Send)]

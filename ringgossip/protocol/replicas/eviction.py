@@ -55,7 +55,7 @@ _NEEDS_USER = Claim.UNDELIVERED | Claim.REVOKED_GAMES
 
 
 @dataclass(slots=True, eq=False)
-class _Eviction:
+class _Pending:
     """A copy whose eviction is waiting for pledges."""
 
     removal: RemoveCopy
@@ -65,7 +65,7 @@ class _Eviction:
     needs_enrolled: bool = False  # One of the pledges must be from an enrolled keeper.
 
 
-class Retention:
+class Eviction:
     """The state machine that evicts local copies and grants pledges to other peers."""
 
     def __init__(
@@ -90,7 +90,7 @@ class Retention:
         self._serving = context.serving
         self._placement = context.placement
         self._rng = context.rng
-        self._leaving: dict[bytes, _Eviction] = {}  # evictions that wait for pledges, by version entry
+        self._leaving: dict[bytes, _Pending] = {}  # evictions that wait for pledges, by version entry
         # Copies that the last scan could not evict -> (why, whether the scan before could not either).
         self._blocked: dict[Record, tuple[Obstacle, bool]] = {}
         self._share: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
@@ -228,7 +228,7 @@ class Retention:
         entry = entry_of(removal.record)
         eviction = self._leaving.get(entry)
         if eviction is None or eviction.removal != removal or now >= eviction.until:
-            eviction = self._leaving[entry] = _Eviction(removal, until=now + _TIMEOUT, asked={})
+            eviction = self._leaving[entry] = _Pending(removal, until=now + _TIMEOUT, asked={})
         if removal.cause is Cause.KEEP and self._rules.myself().enrolled:
             eviction.needs_enrolled = self._has_enrolled_keeper(removal.record, stand_ins)
         # These two causes remove backup copies, which we hold only for others. They need no *binding* pledge,
