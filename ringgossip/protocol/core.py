@@ -638,7 +638,7 @@ class RankChanged:
 
 @frozen
 class OlderVersionKnown:
-    """The record of an older version that a living member holds was verified; see `replicas/history.py`."""
+    """The record of an older version that a living member holds was verified; see `older_versions.py`."""
 
     record: Record
 

@@ -25,7 +25,7 @@ from ringgossip.protocol.bucket.verification import Verification
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Out, Send
 from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.older_versions import OlderVersions
 from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
 from ringgossip.wire import messages as wire
 
@@ -54,7 +54,7 @@ class BucketMachine:
         context: Context,
         settings: Bucket | None,
         pending: PendingFetches,
-        history: History,
+        older_versions: OlderVersions,
         earlier: EarlierVersions,
         *,
         orders: Callable[[], Iterable[bytes]],
@@ -93,7 +93,7 @@ class BucketMachine:
         )
         self.fetches = Fetches(
             context,
-            history=history,
+            older_versions=older_versions,
             contents=contents,
             access=access,
             discovery=discovery,

@@ -29,7 +29,7 @@ from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, FetchM
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
-from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.older_versions import OlderVersions
 from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
 from ringgossip.protocol.replicas.survivors import GRACE
 from ringgossip.wire.messages import FETCH, HURRY, BucketWanted
@@ -72,7 +72,7 @@ class Fetches:
         self,
         context: Context,
         *,
-        history: History,
+        older_versions: OlderVersions,
         contents: Contents,
         access: Access,
         discovery: Discovery,
@@ -89,7 +89,7 @@ class Fetches:
         self._versions = context.versions
         self._placement = context.placement
         self._transfer = context.transfer
-        self._history = history
+        self._older_versions = older_versions
         self._contents = contents
         self._holders = contents.key_holders
         self._access = access
@@ -150,7 +150,7 @@ class Fetches:
         self._requested.setdefault(key, False)
         self._pending.check(key, now)
         if record != self._placement.current(newest):
-            return self._history.fetch(record, now)
+            return self._older_versions.fetch(record, now)
         self._rules.ask(key, record.sequence)
         return [] if key in self._fetching else self._transfer.want(record, now)
 

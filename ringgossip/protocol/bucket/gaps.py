@@ -115,7 +115,7 @@ class Gaps:
         history = []
         for record, claims in held.items():
             later = {other.root for other in known if other.sequence > record.sequence}
-            is_history = Claim.HISTORY in claims and Claim.PREDECESSOR not in claims
+            is_history = Claim.LAST_VERSIONS in claims and Claim.PREDECESSOR not in claims
             if is_history and len(later) < newest.life.versions:
                 history.append(record)
         return history

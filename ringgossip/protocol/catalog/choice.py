@@ -18,8 +18,8 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
+from ringgossip.protocol.replicas.older_versions import OlderVersions
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.undo import Undo
 
@@ -80,7 +80,7 @@ class Choice:
         self,
         context: Context,
         *,
-        history: History,
+        older_versions: OlderVersions,
         shared_storage: SharedStorage,
         last_checkpoints: LastCheckpoints,
         undo: Undo,
@@ -97,7 +97,7 @@ class Choice:
         self._rules = context.rules
         self._versions = context.versions
         self._placement = context.placement
-        self._history = history
+        self._older_versions = older_versions
         self._shared_storage = shared_storage
 
     def records(self, slot: Slot) -> list[Record]:
@@ -134,7 +134,7 @@ class Choice:
         """Return the newest version of an artifact that can be read here, also on a shared disk."""
         shown = self._shared_storage.shown(newest.key)
         found = filter(None, [self._versions.visible(newest.key), None if shown is None else shown.record])
-        since = self._history.ended_at(newest)
+        since = self._older_versions.ended_at(newest)
         return max(
             (record for record in found if record.sequence > since),
             key=lambda record: record.sequence,
@@ -146,7 +146,7 @@ class Choice:
         found = [
             version
             for newest in self.records(slot)
-            for version in self._history.available(newest.key, across_ends=across_ends)
+            for version in self._older_versions.available(newest.key, across_ends=across_ends)
         ]
         return sorted(found, key=lambda version: precedence(version[0]))
 
@@ -186,7 +186,11 @@ class Choice:
     def _is_ahead(self, delivered: Entry, record: Record, listed: list[Record]) -> bool:
         """Return whether a delivered copy still counts, and is newer than `record`: it outlives replicas."""
         newest = self._catalog.get(delivered.key)
-        if newest is None or newest not in listed or delivered.sequence <= self._history.ended_at(newest):
+        if (
+            newest is None
+            or newest not in listed
+            or delivered.sequence <= self._older_versions.ended_at(newest)
+        ):
             return False
         roots = [content.root for content in delivered.contents] or [delivered.root]  # or the user's original
         is_signed_again = newest.sequence > delivered.sequence and newest.root.hex() in roots

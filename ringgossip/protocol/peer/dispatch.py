@@ -81,7 +81,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.Batch], on_records.batch_received),
     **_message([wire.BatchWanted], lambda m, x, peer, _, now: m.batches.requested(x, peer, now), MEMBERSHIP),
     **_message(_ANTI_ENTROPY, on_records.comparison_received),
-    **_message([wire.VersionsWanted], lambda m, x, peer, _, now: m.history.answer(x, peer)),
+    **_message([wire.VersionsWanted], lambda m, x, peer, _, now: m.older_versions.answer(x, peer)),
     **_message([wire.HistoryWanted], lambda m, x, peer, _, now: m.recall.answer(x, peer, now)),
     **_message([wire.HistoryList], lambda m, x, peer, _, now: m.recall.listed(x, peer)),
     # Chunks.

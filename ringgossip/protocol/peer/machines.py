@@ -59,10 +59,10 @@ from ringgossip.protocol.replicas.eviction import Eviction
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.extraction import Extraction
 from ringgossip.protocol.replicas.guard import Guard
-from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
+from ringgossip.protocol.replicas.older_versions import OlderVersions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.predecessors import Predecessors
 from ringgossip.protocol.replicas.rebalancing import Rebalancing
@@ -249,7 +249,7 @@ class Machines:
             versions=versions,
             replica_map=replica_map,
             rng=rng,
-            older=lambda key: self.history.known(key).values(),
+            older=lambda key: self.older_versions.known(key).values(),
         )
         self.quotas = Quotas(rules, versions.replaced_by)
         self.pending_fetches = PendingFetches(placement.bucket)
@@ -318,11 +318,11 @@ class Machines:
             unverified=lambda: self.admission.waiting(),
             recount=lambda record, now: self.survivors.copy_dropped(entry_of(record), now),
         )
-        self.history: History = History(context, self.placement.bucket)
+        self.older_versions: OlderVersions = OlderVersions(context, self.placement.bucket)
         self.admission = Admission(
             self.catalog,
             lambda one: (
-                self.history.awaits(one) or self.earlier.awaits(one) or self.authorship.has_passed(one)
+                self.older_versions.awaits(one) or self.earlier.awaits(one) or self.authorship.has_passed(one)
             ),
         )
         self.authorship = Authorship(
@@ -391,7 +391,7 @@ class Machines:
         self.backups: Backups = Backups(context, guard=self.guard, eviction=self.eviction)
         self.earlier: EarlierVersions = EarlierVersions(
             context,
-            history=self.history,
+            older_versions=self.older_versions,
             guard=self.guard,
             eviction=self.eviction,
             awaiting=self.awaiting,
@@ -404,13 +404,13 @@ class Machines:
         self.drain = Drain(
             context,
             guard=self.guard,
-            history=self.history,
+            older_versions=self.older_versions,
             repair=self.repair,
             unsent=self.unsent_versions,
             is_uploading=lambda: self.bucket.uploads.is_uploading(),
         )
         self.verification = Verification(context, self.eviction)
-        self.survivors = Survivors(context, self.history, self.repair, self.earlier)
+        self.survivors = Survivors(context, self.older_versions, self.repair, self.earlier)
         self.relaying = Relaying(
             context,
             self.valid_certificate,
@@ -422,7 +422,7 @@ class Machines:
             context,
             self.settings.rules.bucket,
             self.pending_fetches,
-            self.history,
+            self.older_versions,
             self.earlier,
             orders=self._orders,
             is_held=self.survivors.is_held_by_member,
@@ -441,7 +441,7 @@ class Machines:
         self.tasks = Tasks()
         self.choice = Choice(
             context,
-            history=self.history,
+            older_versions=self.older_versions,
             shared_storage=self.shared_storage,
             last_checkpoints=self.last_checkpoints,
             undo=self.undo,
@@ -501,9 +501,9 @@ class Machines:
             self.breakers, self.dialing, self.overlay, self.rules, self.serving, self.replica_map,
             self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests, self.pushes,
             self.repair, self.eviction, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
-            self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
-            self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
-            self.announcing, self.batches, self.backups, self.awaiting, self.trash, self.ranking,
+            self.retention_rules, self.refusal_summary, self.older_versions, self.survivors, self.bucket,
+            self.undo, self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving,
+            self.drain, self.announcing, self.batches, self.backups, self.awaiting, self.trash, self.ranking,
             self.retirements, self.departed, self.keep,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)

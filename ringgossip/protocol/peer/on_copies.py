@@ -79,7 +79,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     """
     is_asked = m.rules.is_asked(record)  # Then a caller on any node may be waiting for this copy.
     # These three only stop waiting for the version, and could also come later.
-    m.history.arrived(record, now)
+    m.older_versions.arrived(record, now)
     m.earlier.arrived(record, now)
     m.shared_storage.forget(record.key)
     keeps_before = m.versions.keeps_visible(record)

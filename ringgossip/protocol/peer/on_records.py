@@ -116,7 +116,7 @@ def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: floa
         out.append(Persist(record, is_received=True))
         out += admitted(m, record, before, sender, now)
     for record in result.older:
-        out += m.history.verified(record) + m.earlier.verified(record, now)
+        out += m.older_versions.verified(record) + m.earlier.verified(record, now)
     for record in (*result.tied, *filter(m.authorship.has_passed, result.older)):
         out += m.authorship.tied(record, now) if record.origin == m.name else []
     for sender, reason in result.refused:
@@ -139,7 +139,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     m.bucket.uploads.changed(record, now)
     m.bucket.kept.check(record, now)
     if before is not None:
-        m.history.replaced(before, record)
+        m.older_versions.replaced(before, record)
         out += m.undo.forget(record.key)
         if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
             out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
@@ -363,7 +363,7 @@ def _published(m: Machines, record: Record, before: Record | None, now: float) -
     out += m.transfer.superseded(record, now)
     out += admitted(m, record, before, None, now)
     if is_rollback(record):
-        out += m.history.offer_rollback(record, m.placement.rollback_sources(record))
+        out += m.older_versions.offer_rollback(record, m.placement.rollback_sources(record))
         out += m.fetching.pull(record, PRIORITIES.index("high"), None, now)[1]
     targets, refusals = m.rules.push_targets(record, now)
     if record.is_routine:

@@ -113,7 +113,7 @@ class Queries(MemberQueries):
         self.is_beyond_count = m.retention_rules.is_beyond_count
         self.pointers = m.series.pointers
         self.named_paths = m.series.named_paths
-        pointing = Pointing(context, choice=m.choice, history=m.history)
+        pointing = Pointing(context, choice=m.choice, older_versions=m.older_versions)
         self.delivery = pointing.delivery
         self.target_slots = pointing.slots
         self.is_target_there = pointing.is_there

@@ -219,10 +219,10 @@ class Backups:
         """
         claims = self._versions.claims_on(record)
         if Claim.NEWEST not in claims:
-            return bool(claims & (Claim.HISTORY | Claim.PREDECESSOR))
+            return bool(claims & (Claim.LAST_VERSIONS | Claim.PREDECESSOR))
         older = self._versions.claims(record.key).values()
         dependent = (other for other in older if not other & (Claim.NEWEST | Claim.PREDECESSOR))
-        return not any(other & (Claim.HISTORY | Claim.LEASED) for other in dependent)
+        return not any(other & (Claim.LAST_VERSIONS | Claim.LEASED) for other in dependent)
 
     def _check(self, key: ArtifactKey, now: float) -> Out:
         """Start a download if we are now chosen; otherwise cancel a needless one, or propose a removal.

@@ -48,7 +48,7 @@ class Claim(Flag):
     UNDO = auto()
     # One of the last N versions under `versions: N`. This is not the manual's "history", which consists of
     # `UNDO`, `SET_ASIDE` and the unclaimed versions in `trash.py`.
-    HISTORY = auto()
+    LAST_VERSIONS = auto()
     PREDECESSOR = auto()  # an older version, such as a database from before some of its rows were deleted
     ONLY_ONE_LEFT = auto()
     NEWEST = auto()
@@ -71,7 +71,7 @@ TEXTS: Final = {
     Claim.EARLIER_ARRIVING: "more earlier versions of it are arriving",
     Claim.SET_ASIDE: "it is set aside, so that `rollback` can undo its deletion",
     Claim.UNDO: "`rollback` can bring it back",
-    Claim.HISTORY: "it is one of the last versions, which its author asks to keep",
+    Claim.LAST_VERSIONS: "it is one of the last versions, which its author asks to keep",
     Claim.PREDECESSOR: "its successor may lack some of its data",
     Claim.ONLY_ONE_LEFT: "the newer version here was damaged or lost",
     Claim.NEWEST: "it is the newest version here",
@@ -86,7 +86,7 @@ class Row(NamedTuple):
     scenario: str
 
 
-_KEPT_VERSION: Final = Claim.NEWEST | Claim.HISTORY | Claim.PREDECESSOR
+_KEPT_VERSION: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
 _ANY_VERSION: Final = _KEPT_VERSION | Claim.UNDO | Claim.ONLY_ONE_LEFT
 
 OVERRIDES: Final = (
@@ -221,6 +221,11 @@ def blocking(claims: Claim, cause: Cause) -> Claim:
     result is `PINNED`, and the copy stays.
     """
     return Claim(claims.value & ~_OVERRIDDEN[cause].value)
+
+
+def public_name(claim: Claim) -> str:
+    """Return the released word for one claim, as `explain --json` prints it."""
+    return "history" if claim is Claim.LAST_VERSIONS else str(claim.name).lower()
 
 
 def claims_text(claims: Claim) -> str:

@@ -54,7 +54,7 @@ from ringgossip.protocol.replicas.copies import (
 from ringgossip.protocol.replicas.earlier import is_replicated
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.handover import Handover
-from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.older_versions import OlderVersions
 from ringgossip.protocol.replicas.placement import StandIn
 from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.replicas.replica_map import PART, entries_of, entry_of, key_hash_of
@@ -150,7 +150,7 @@ class Drain:
         context: Context,
         *,
         guard: Guard,
-        history: History,
+        older_versions: OlderVersions,
         repair: Repair,
         unsent: UnsentVersions,
         is_uploading: Callable[[], bool],
@@ -160,7 +160,7 @@ class Drain:
         self._rules = context.rules
         self._placement = context.placement
         self._guard = guard
-        self._history = history
+        self._older_versions = older_versions
         self._repair = repair
         self._unsent = unsent
         self._is_uploading = is_uploading  # to the bucket; a drain waits for that too
@@ -372,11 +372,11 @@ class Drain:
             return True
         if KINDS[record.kind].live:
             return False  # The file grows, so the next version has all its data.
-        # When `keep:` evicts the newest version, older ones lose `Claim.HISTORY`. One that is still here
+        # When `keep:` evicts the newest version, older ones lose `LAST_VERSIONS`. One that is still here
         # because a program has just requested it (a lease) may have been part of that history.
         is_orphan = Claim.LEASED in claims and self._context.versions.visible(record.key) is None
         is_last_whole = Claim.UNDO in claims and self._placement.is_of_last_whole_save(record)
-        return is_orphan or Claim.HISTORY in claims or is_last_whole
+        return is_orphan or Claim.LAST_VERSIONS in claims or is_last_whole
 
     def _settle(self, run: _Run, item: _Item) -> None:
         """Remove an item from all lists of open work. `_count` puts it back where it still belongs."""
@@ -397,7 +397,7 @@ class Drain:
             return self._is_own(record) or not self._context.flags.is_pinned(record.key)
         if record != newest and record.sequence == newest.sequence and not is_replicated(record):
             return True  # Its author has signed another version with this sequence.
-        if record.sequence <= self._history.ended_at(newest):
+        if record.sequence <= self._older_versions.ended_at(newest):
             return True  # Its name ended, and was published again.
         return not self._wanted(record)
 
@@ -414,7 +414,7 @@ class Drain:
             if item.is_exact or not has_later:
                 return False
         is_history = item.is_exact and not is_replicated(record)
-        is_outnumbered = is_history and self._history.is_outnumbered(record)
+        is_outnumbered = is_history and self._older_versions.is_outnumbered(record)
         if is_outnumbered and not self._placement.is_of_last_whole_save(record):
             return False
         return not self._is_exempt(record)
@@ -445,7 +445,7 @@ class Drain:
         does not report them as lacking copies: the data that they name has items of its own.
         """
         claims = self._context.versions.claims_on(item.record)
-        if Claim.HISTORY not in claims or Claim.PREDECESSOR in claims or is_replicated(item.record):
+        if Claim.LAST_VERSIONS not in claims or Claim.PREDECESSOR in claims or is_replicated(item.record):
             return False
         newest = self._context.catalog.get(item.record.key) or item.record
         return any(

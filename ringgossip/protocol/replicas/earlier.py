@@ -41,7 +41,7 @@ from ringgossip.protocol.policy.wanting import rendezvous, selects
 from ringgossip.protocol.replicas.awaiting import Awaiting
 from ringgossip.protocol.replicas.eviction import Eviction
 from ringgossip.protocol.replicas.guard import Guard
-from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.older_versions import OlderVersions
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.requests.answers import Short
 from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
@@ -49,7 +49,9 @@ from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
 _SOON: Final = 2.0  # seconds from a change until the next round of offers
 _INTERVAL: Final = 20.0  # seconds between rounds of offers
 _BACKLOG_INTERVAL: Final = 3.0  # the same after a round that reached `_MAX_OFFERS`
-_RENEW: Final = 1.0  # seconds between calls of `History.fetch`, whose request lapses unless it is repeated
+_RENEW: Final = (
+    1.0  # seconds between calls of `OlderVersions.fetch`, whose request lapses unless it is repeated
+)
 _GIVE_UP: Final = 90.0  # seconds without progress or a new offer until a download ends
 _DECLINED: Final = 600.0  # seconds until a peer that declined gets another offer
 _MAX_OFFERS: Final = 200  # per round
@@ -109,7 +111,7 @@ class EarlierVersions:
         self,
         context: Context,
         *,
-        history: History,
+        older_versions: OlderVersions,
         guard: Guard,
         eviction: Eviction,
         awaiting: Awaiting,
@@ -125,7 +127,7 @@ class EarlierVersions:
         self._replica_map = context.replica_map
         self._placement = context.placement
         self._transfer = context.transfer
-        self._history = history
+        self._older_versions = older_versions
         self._guard = guard
         self._eviction = eviction
         self._awaiting = awaiting
@@ -173,7 +175,7 @@ class EarlierVersions:
         return [
             (record, newest)
             for record, newest in self._guard.irreplaceable()
-            if record.sequence > self._history.ended_at(newest)
+            if record.sequence > self._older_versions.ended_at(newest)
         ]
 
     def _last_whole_saves(self) -> list[tuple[Record, Record]]:
@@ -380,7 +382,7 @@ class EarlierVersions:
         if self._is_covered(record):
             # A sender that is shutting down relies on "present" as a copy. So decline if we are leaving too.
             code = "status" if self._rules.is_leaving else "present"
-        elif record.sequence <= self._history.ended_at(newest) or self._endings.is_outlived(record):
+        elif record.sequence <= self._older_versions.ended_at(newest) or self._endings.is_outlived(record):
             code = "expired"
         elif is_needed or (self._rules.settings.collects and self.wants(record)):
             code = refusal
@@ -449,7 +451,7 @@ class EarlierVersions:
                 continue
             if is_replicated(record) and record != self._catalog.get(key):
                 self._versions.lease(record, now, is_requested=False)
-            out += self._history.fetch(record, now, lease=False)
+            out += self._older_versions.fetch(record, now, lease=False)
         self._renew_at = now + _RENEW if self._fetching else NEVER
         return out
 

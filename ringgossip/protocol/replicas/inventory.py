@@ -12,12 +12,11 @@ newest complete version here, and takes the file's name. 7 is stored as `name@7`
 
 This file finds the claims that follow from the order of the versions, and from requests for them:
 
-- `HISTORY`: it is among the last N versions, which its author has holders keep with `versions: N`.
+- `LAST_VERSIONS`: it is among the last N versions, which its author has holders keep with `versions: N`.
 - `UNDO`: it is a *previous version*, kept so that `rollback` can undo a bad save (`undo.py`).
 - `LEASED`: it was requested in the last ten minutes.
 
-`guard.py` adds the rest, such as pins. "History" here means only `HISTORY`; the manual uses that word for
-`UNDO` and `trash.py`.
+`guard.py` adds the rest, such as pins.
 """
 
 from collections import Counter
@@ -213,8 +212,8 @@ class Versions:
         if key not in self._older:
             return found
         found |= self._older[key]
-        for record in (*self._history(key), *self._latest_predecessors(key)):
-            found[record] |= Claim.HISTORY
+        for record in (*self._last_versions(key), *self._latest_predecessors(key)):
+            found[record] |= Claim.LAST_VERSIONS
         for record in self._previous(key):
             found[record] |= Claim.UNDO
         self._positions[key] = found
@@ -316,7 +315,7 @@ class Versions:
 
     def kept(self) -> list[Record]:
         """Return all predecessors, and the versions that `versions: N` keeps and that are not leased."""
-        history = (record for key in self._older for record in self._history(key))
+        history = (record for key in self._older for record in self._last_versions(key))
         return [*self.predecessors(), *(record for record in history if record not in self._leases)]
 
     def held(self, key: ArtifactKey) -> list[Record]:
@@ -325,7 +324,7 @@ class Versions:
             record for record, claims in self._by_position(key).items() if claims or record in self._leases
         ]
 
-    def _history(self, key: ArtifactKey) -> list[Record]:
+    def _last_versions(self, key: ArtifactKey) -> list[Record]:
         """Return the superseded versions that the visible version's `life.versions` keeps.
 
         An author has no history of its own: its copy is the user's file, which the next version replaces.
@@ -379,7 +378,7 @@ class Versions:
         previous = dict.fromkeys(different[:1] + abandoned[:1] + before_restarts)
         # `versions: N` usually keeps these already. It may not if the author's machine was replaced, and has
         # published the same content again.
-        return [record for record in previous if record not in self._history(key)]
+        return [record for record in previous if record not in self._last_versions(key)]
 
     def lease(self, record: Record, now: float, *, is_requested: bool = True) -> None:
         """Keep an older version for `LEASE` seconds, also if it has yet to arrive.
@@ -441,7 +440,7 @@ class Versions:
         for record in self._inventory.with_content(entry[40:]):
             if (record.key.hash, record.sequence) == (entry[:32], int.from_bytes(entry[32:40], "big")):
                 is_superseded = self._older.get(record.key, {}).get(record) not in (None, Claim.PREDECESSOR)
-                return None if is_superseded and record not in self._history(record.key) else record
+                return None if is_superseded and record not in self._last_versions(record.key) else record
         return None
 
     def keeps_visible(self, record: Record) -> bool:
@@ -462,7 +461,7 @@ class Versions:
         before = self._visible.get(record.key)
         if before is None or before.sequence > record.sequence or self.keeps_visible(record):
             return []
-        return [before, *self._history(record.key)][max(0, record.life.versions - 1) :]
+        return [before, *self._last_versions(record.key)][max(0, record.life.versions - 1) :]
 
     def became_visible(self, record: Record, keep: bool, now: float) -> Record | None:
         """Handle a newly completed version: the previous one is superseded, or kept if `keep`.

@@ -32,7 +32,7 @@ from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.keep_window import Dated, Window
 
 _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
-_COUNTED: Final = Claim.NEWEST | Claim.HISTORY | Claim.PREDECESSOR
+_COUNTED: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
 
 
 class _Windows(NamedTuple):

@@ -7,7 +7,7 @@ user's command sends a query (`HistoryWanted`) to every linked member. There are
 - A *listing* returns one row for each version. Rows are unsigned, so they only inform the user.
 - A *recall* selects versions of one name, by `sequence` (the version number) or by a publication time `near`.
   The holder *leases* them, which keeps them for ten minutes, and announces them like any older version. The
-  requester can then get their signed records and download them (`history.py`).
+  requester can then get their signed records and download them (`older_versions.py`).
 
 A query is a listing if both `sequence` and `near` are 0.
 """

@@ -6,7 +6,7 @@ should then get version 7, and not wait for ever.
 The version that downloads, repair and `wait` use is the *current* one. That is the newest in the catalog, as
 long as a living member or the *bucket* (optional object storage) has it. When none does, the artifact is a
 *suspect* for `GRACE` seconds. After that, the newest version that can still be downloaded becomes current:
-the *fallback*. If there is none, the artifact is *lost*. `history.py` supplies the older versions' records
+the *fallback*. If there is none, the artifact is *lost*. `older_versions.py` supplies their records
 (their signed descriptions), but never any from before a withdrawal or an expiry.
 
 The result is `Placement.fallbacks`. It maps an artifact to its fallback, or to None if it is lost. An
@@ -31,8 +31,8 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, SurvivorChanged, Tell, WantChanged
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.older_versions import OlderVersions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of, version_of
@@ -78,7 +78,9 @@ class Substitution:
 class Survivors:
     """The state machine that detects when a version loses its last live holder, and when one returns."""
 
-    def __init__(self, context: Context, history: History, repair: Repair, earlier: EarlierVersions) -> None:
+    def __init__(
+        self, context: Context, older_versions: OlderVersions, repair: Repair, earlier: EarlierVersions
+    ) -> None:
         self._catalog = context.catalog
         self._membership = context.membership
         self._dialing = context.dialing
@@ -87,7 +89,7 @@ class Survivors:
         self._versions = context.versions
         self._replica_map = context.replica_map
         self._placement = context.placement
-        self._history = history
+        self._older_versions = older_versions
         self._transfer = context.transfer
         self._repair = repair
         self._earlier = earlier
@@ -249,15 +251,19 @@ class Survivors:
         fallback = None
         if in_bucket or self._has_any_holder(key):
             if key not in self._queried:
-                out += self._history.request(key, now)
-            fallback = next((record for record, _ in self._history.available(key)), None)
+                out += self._older_versions.request(key, now)
+            fallback = next((record for record, _ in self._older_versions.available(key)), None)
         awaits_bucket = (
             in_bucket and key not in self._queried and self._placement.bucket.described(key.hash) is None
         )
         # Wait for another grace period if the bucket or a peer has yet to supply older records, which may
         # give a better fallback. Also wait while the newest version is arriving: several peers' partial
         # copies may add up to a whole one.
-        if awaits_bucket or self._history.is_pending(key) or self._transfer.is_progressing(newest, now):
+        if (
+            awaits_bucket
+            or self._older_versions.is_pending(key)
+            or self._transfer.is_progressing(newest, now)
+        ):
             self._queried.add(key)
             self._suspects.setdefault(key, now + GRACE)
             return out

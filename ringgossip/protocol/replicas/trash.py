@@ -13,7 +13,7 @@ the trash and in the inventory.
 
 The author decides which versions may be kept (`Life.history_from`), and `trash_order.py` which go first. A
 *save*, the files that a program wrote together, is deleted whole. The manual's "history" is the trash plus
-the copies that `undo.py` keeps outside the budget. `history.py` only finds and downloads older versions.
+the copies that `undo.py` keeps outside the budget.
 
 A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
 `sequence` the version number, and `root` the hash of the content.

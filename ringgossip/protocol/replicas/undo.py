@@ -18,8 +18,7 @@ An undo copy is also removed a week after the change, when other trainers have o
 (`trash.py`).
 
 Undo copies stay in the inventory, are announced to peers, and need no budget. The trash goes further back,
-but is unannounced and has a budget. The manual calls both "history"; `history.py` keeps no files, and only
-finds and downloads older versions.
+but is unannounced and has a budget. The manual calls both "history".
 
 Below, a *save* is the files that a program wrote together, such as a model and its optimizer. The *visible*
 version of a name is the newest complete one on this node.

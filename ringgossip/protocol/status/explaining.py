@@ -25,7 +25,7 @@ from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
 from ringgossip.protocol.policy.wanting import Wanted
 from ringgossip.protocol.policy.weights import push_weight
 from ringgossip.protocol.replicas.awaiting import Awaiting
-from ringgossip.protocol.replicas.claims import Claim, blocking, claims_text
+from ringgossip.protocol.replicas.claims import Claim, blocking, claims_text, public_name
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.results import Explanation as Explanation
@@ -187,7 +187,7 @@ class Explainer:
             None if is_local else self._rules.limit_of(peer).rate,
             obstacles.first(),
             " ".join(filter(None, sentences)),
-            tuple(str(claim.name).lower() for claim in claims),
+            tuple(map(public_name, claims)),
         )
 
     def _obstacles(self, record: Record, standing: _Standing, now: float) -> _Obstacles:

@@ -13,7 +13,7 @@ from ringgossip.protocol.core import Cause
 from ringgossip.protocol.peer import on_copies
 from ringgossip.protocol.peer.verbs import gc
 from ringgossip.protocol.replicas import extraction
-from ringgossip.protocol.replicas.claims import TEXTS, Claim
+from ringgossip.protocol.replicas.claims import TEXTS, Claim, public_name
 from ringgossip.protocol.replicas.inventory import LEASE
 from ringgossip.protocol.requests.answers import GcRequest
 from tests.protocol.replicas.guarded_node import FUTURE, PAST, SERIES, Node
@@ -170,7 +170,7 @@ WITH_CLAIM = {
     Claim.EARLIER_ARRIVING: of(predecessor, earlier_arriving),
     Claim.SET_ASIDE: set_aside,
     Claim.UNDO: previous,
-    Claim.HISTORY: history,
+    Claim.LAST_VERSIONS: history,
     Claim.PREDECESSOR: predecessor,
     Claim.ONLY_ONE_LEFT: only_one_left,
     Claim.NEWEST: newest,
@@ -183,7 +183,7 @@ def test_every_claim_has_a_text():
 
 @pytest.mark.parametrize("claim", list(~Claim.NONE), ids=lambda claim: claim.name)
 def test_claim_stops_every_removal_that_the_manual_does_not_list_for_it(node, claim):
-    [listed] = [row[2] for row in table_rows("lifetimes.md") if row[0] == f"`{claim.name.lower()}`"]
+    [listed] = [row[2] for row in table_rows("lifetimes.md") if row[0] == f"`{public_name(claim)}`"]
     record = WITH_CLAIM[claim](node)
     obstacles = {cause: node.obstacle(record, cause, within=(record,)) for cause in Cause}
     stopped = {cause for cause, found in obstacles.items() if isinstance(found, Claim) and claim in found}
@@ -382,6 +382,6 @@ def test_last_checkpoint_is_reported_unless_a_successor_is_listed(node):
 
 def test_history_follows_each_new_version(node):
     first = history(node)
-    assert node.guard.claims(first, 0.0) == Claim.HISTORY
+    assert node.guard.claims(first, 0.0) == Claim.LAST_VERSIONS
     node.hold(versions=2)
     assert node.guard.claims(first, 0.0) == Claim.NONE

@@ -86,7 +86,7 @@ def test_offered_predecessors_are_extracted_once_all_are_here_unless_a_program_a
         node.m.versions.lost(record)
         node.m.earlier.fetch(record, 0.0)
     if is_requested:
-        node.m.history.fetch(node.first, 0.0)
+        node.m.older_versions.fetch(node.first, 0.0)
     for now, record in enumerate(offered):
         node.m.earlier.wake(now)
         assert node.begin(now) is None

@@ -227,7 +227,7 @@ def _counts(m: Machines, record: Record) -> bool:
 
 
 def _is_available(m: Machines, record: Record) -> bool:
-    return any(version == record for version, _ in m.history.available(record.key, across_ends=True))
+    return any(version == record for version, _ in m.older_versions.available(record.key, across_ends=True))
 
 
 def _publish(
@@ -255,7 +255,7 @@ def _publish(
 def _fetch_if_only_in_bucket(m: Machines, record: Record, deadline: float) -> Task[None]:
     """Download a version that no member holds: a rollback takes its content from a member's copy."""
     what = f"cannot roll back to {record.key.text}@{record.sequence}"
-    while (record, [BUCKET]) in m.history.available(record.key):
+    while (record, [BUCKET]) in m.older_versions.available(record.key):
         refusal, out = versions.fetch(m, record)
         is_over = bool(refusal) or m.tasks.now >= deadline
         yield Pause(out, m.tasks.now if is_over else min(deadline, m.tasks.now + versions.RENEW))

@@ -1,4 +1,4 @@
-"""`versions` and `wait --version`. `protocol/replicas/history.py` finds and downloads older versions."""
+"""`versions` and `wait --version`. `replicas/older_versions.py` finds and downloads older versions."""
 
 from collections.abc import Iterable
 from heapq import merge
@@ -36,9 +36,9 @@ def find(
     yield from first_exchange(m, slot, deadline)
     deadline = min(deadline, m.tasks.now + QUERY_TIMEOUT)
     keys = [record.key for record in m.choice.records(slot)]
-    if out := [effect for key in keys for effect in m.history.request(key, m.tasks.now)]:
+    if out := [effect for key in keys for effect in m.older_versions.request(key, m.tasks.now)]:
         yield Pause(out, m.tasks.now)
-    while any(m.history.is_pending(key, sequence) for key in keys) and m.tasks.now < deadline:
+    while any(m.older_versions.is_pending(key, sequence) for key in keys) and m.tasks.now < deadline:
         yield Pause([], deadline)
     return m.choice.available(slot, across_ends=across_ends)
 
@@ -91,7 +91,7 @@ def ended_versions(m: Machines, slot: Slot, deadline: float) -> Task[list[KeptVe
     found = []
     for row, peers in survey.rows.values():
         key = ArtifactKey(slot.kind, row.origin, row.name)
-        if row.sequence in m.history.sequences(key):
+        if row.sequence in m.older_versions.sequences(key):
             found.append(KeptVersion(key, row.sequence, row.size, row.published_at, row.ended_at, [*peers]))
     return found
 
@@ -170,7 +170,7 @@ def fetch(m: Machines, record: Record) -> tuple[str, Out]:
     if record == newest and not has_ended:
         out = ask(m, record)
     elif not is_refused or record in m.versions.held(record.key):
-        out = m.fetching.claim(record) + m.history.fetch(record, m.tasks.now)
+        out = m.fetching.claim(record) + m.older_versions.fetch(record, m.tasks.now)
     return f"{m.name}: {CODES.get(code, code)}" if is_refused else "", out
 
 

@@ -10,8 +10,7 @@ from the *bucket*, the cluster's optional object storage. A peer replies with an
 verified like any other. An older record never enters the catalog or a digest.
 
 This runs only for a caller (`versions`, `wait --version`, `rollback`), so an idle peer pays only for the
-bounded cache. It keeps no files: the feature that the manual calls "history" is in `undo.py` and `trash.py`.
-Here, an artifact's history is just its older versions, whatever keeps them.
+bounded cache. It keeps no files: `undo.py` and `trash.py` do.
 """
 
 from dataclasses import dataclass, field
@@ -62,7 +61,7 @@ class _Fetch(NamedTuple):
     until: float
 
 
-class History:
+class OlderVersions:
     """The state machine that lists, looks up and fetches older versions."""
 
     def __init__(self, context: Context, bucket: Contents) -> None:

@@ -48,26 +48,28 @@ def on_disk(world: World, index: int) -> list[int]:
 def listed(world: World, index: int) -> dict[int, list[str]]:
     """Return the holders of each version, as one peer finds them."""
     peer = core(world, index)
-    act(world, index, lambda m, now: m.history.request(KEY, now))
+    act(world, index, lambda m, now: m.older_versions.request(KEY, now))
     world.run(0.1)
-    assert world.run_until(lambda: not peer.machines.history.is_pending(KEY), 20.0) is not None
+    assert world.run_until(lambda: not peer.machines.older_versions.is_pending(KEY), 20.0) is not None
     return {
         record.sequence: sorted(map(peer.machines.membership.name_of, holders))
-        for record, holders in peer.machines.history.available(KEY)
+        for record, holders in peer.machines.older_versions.available(KEY)
     }
 
 
 def version(world: World, index: int, sequence: int) -> Record:
     listed(world, index)
     return next(
-        one for one, _ in core(world, index).machines.history.available(KEY) if one.sequence == sequence
+        one
+        for one, _ in core(world, index).machines.older_versions.available(KEY)
+        if one.sequence == sequence
     )
 
 
 def fetch(world: World, index: int, record: Record) -> None:
     peer = core(world, index)
     for _ in range(120):
-        act(world, index, lambda m, now: m.history.fetch(record, now))
+        act(world, index, lambda m, now: m.older_versions.fetch(record, now))
         world.run(0.5)
         if record in peer.machines.versions.held(KEY):
             return
@@ -100,7 +102,7 @@ def test_a_peer_that_missed_versions_finds_them_without_changing_its_catalog() -
     world.run(20.0)
     late = core(world, 2)
     assert on_disk(world, 2) == [4], "older versions are not repaired"
-    assert [record.sequence for record, _ in late.machines.history.available(KEY)] == [4]
+    assert [record.sequence for record, _ in late.machines.older_versions.available(KEY)] == [4]
     root = late.machines.catalog.root
     assert listed(world, 2) == {4: ["n0", "n1", "n2"], 3: ["n1"], 2: ["n1"]}
     assert late.machines.catalog.root == root == core(world, 1).machines.catalog.root
@@ -181,7 +183,9 @@ def test_a_record_with_a_false_signature_is_refused() -> None:
     with MonkeyPatch.context() as patch:
         for peer in (holder, core(world, 0)):
             patch.setattr(
-                peer.machines.history, "answer", lambda _, to: [Send(to, Records((forged.packed,)), LINK)]
+                peer.machines.older_versions,
+                "answer",
+                lambda _, to: [Send(to, Records((forged.packed,)), LINK)],
             )
         assert list(listed(world, 2)) == [2]
     assert late.counters["protocol_errors"]
@@ -194,7 +198,8 @@ def test_a_request_for_unknown_versions_gets_no_reply() -> None:
     unknown = entry_of(Origin().record(manifest_of(2, "unknown")))
     wrong_root = entry_of(version(world, 1, 1))[:40] + bytes(32)
     assert (
-        core(world, 1).machines.history.answer(VersionsWanted(unknown + wrong_root), core(world, 0).me) == []
+        core(world, 1).machines.older_versions.answer(VersionsWanted(unknown + wrong_root), core(world, 0).me)
+        == []
     )
 
 
@@ -202,12 +207,12 @@ def test_a_request_for_unknown_versions_gets_no_reply() -> None:
 def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
     world = cluster(True, False)
     publish(world, 30, pause=1.0)
-    assert len(core(world, 2).machines.history._cache[KEY]) <= 5
+    assert len(core(world, 2).machines.older_versions._cache[KEY]) <= 5
     monkeypatch.setattr(history, "MAX_CACHED", 8)
     for number in (*range(20), *range(20)):
         world.publish(0, "models", f"{number}.pth", size=KB)
         world.run(0.2)
-    assert sum(map(len, core(world, 2).machines.history._cache.values())) == 8
+    assert sum(map(len, core(world, 2).machines.older_versions._cache.values())) == 8
 
 
 def test_a_pin_by_the_author_does_not_push_a_version_out_of_the_history() -> None:
