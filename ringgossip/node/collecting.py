@@ -218,7 +218,9 @@ class Collector:
             ]
             return sorted(found, key=lambda record: (record.origin, record.name, -record.sequence))
 
-        visible = listed(held for held in core.query.held_databases() if core.query.visible(held.key) == held)
+        visible = listed(
+            held for held in core.query.inventory_databases() if core.query.visible(held.key) == held
+        )
         found = [(record.origin, record.name, record) for record in visible if not is_extract(record.key)]
         kept = listed(core.query.kept())
         twins = Counter((one.key, one.sequence) for one in kept)

@@ -105,7 +105,7 @@ class ContinuedGames:
             if self._continued:
                 find = partial(self._find_deliveries, list(self._continued))
                 self._delivered = await self._engine.pools.folders.call(find)
-            await trio.sleep(rest_after(self._query.held_count()))
+            await trio.sleep(rest_after(self._query.inventory_count()))
             await poll.wait(has_work=bool(self._compared))
 
     def _find_deliveries(self, records: list[Record]) -> dict[Record, Path]:

@@ -66,10 +66,10 @@ class Extractor:
         for round_ in count(1):
             await next_tick(INTERVAL)
             if round_ % _ROUNDS_PER_SWEEP == 0 and trio.current_time() >= sweep_at:
-                sweep_at = trio.current_time() + rest_after(self._core.query.held_count())
+                sweep_at = trio.current_time() + rest_after(self._core.query.inventory_count())
                 self._engine.perform(self._core.end_outdated_extracts(trio.current_time()))
             with suppress(OperationFailed):  # Housekeeping reports a disk that fails.
-                if self._core.query.extractable():
+                if self._core.query.extraction_candidates():
                     await self._measure_disk()
                 while (job := self._begin()) is not None:
                     await self._carry_out(job)

@@ -283,7 +283,7 @@ def _terms_to_json(core: "PeerCore", record: Record) -> dict[str, Any]:
         "pinned": record.life.pinned,
         "pinned_here": core.query.is_pinned(record.key),
         "keep_versions": record.life.versions,
-        "older_versions": sum(one.sequence < record.sequence for one in core.query.held_of(record.key)),
+        "older_versions": sum(one.sequence < record.sequence for one in core.query.held(record.key)),
     }
 
 

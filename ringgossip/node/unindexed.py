@@ -39,5 +39,5 @@ def _may_be_last_copy(engine: Engine, stray: ArtifactKey, authors: set[tuple[str
     if newest is None:
         return True
     if key != stray:  # A predecessor has games that the newest version lacks.
-        return all(stray.name != f"{held.name}@{held.sequence}" for held in query.held_of(key))
+        return all(stray.name != f"{held.name}@{held.sequence}" for held in query.held(key))
     return query.visible(key) is None and not query.can_be_left(newest)

@@ -129,7 +129,7 @@ class UnsentData:
             )
         if (folder := change.folder) is None:
             key = self._key(change)
-            if any(self._query.is_pulled(record.root) for record in self._query.held_of(key)):
+            if any(self._query.is_pulled(record.root) for record in self._query.held(key)):
                 return "it is still being sent", "if this lasts, check the link and `bandwidth:`"
             return "no node is downloading it", f"`ringgossip explain {quoted(key.text)} NODE` says why"
         seen = folder.settling.seen[change.name]

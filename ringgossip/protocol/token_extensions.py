@@ -36,14 +36,16 @@ class TokenExtensions:
             with suppress(PeerMisbehaved):  # Other members send a damaged order again.
                 self._add(packed)
 
-    def order_for(self, certificate: NodeCertificate) -> Extension | None:
+    def extension_of(self, certificate: NodeCertificate) -> Extension | None:
         """Return the order that extends the token of this certificate, if there is one."""
         return None if certificate.grant is None else self._orders.get(certificate.grant.token)
 
     def extended(self, certificate: NodeCertificate) -> NodeCertificate:
         """Return `certificate` with the end that is in force."""
         return (
-            certificate if certificate.grant is None else extended(certificate, self.order_for(certificate))
+            certificate
+            if certificate.grant is None
+            else extended(certificate, self.extension_of(certificate))
         )
 
     def orders(self) -> list[bytes]:

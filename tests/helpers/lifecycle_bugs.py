@@ -216,7 +216,7 @@ BUGS = {
     "by_node_gets_only_the_version_that_counts": Bug(
         "folders_right: `by_node` lacks an author's file",
         Choice,
-        "rivals",
+        "versions_by_author",
         lambda original: (
             lambda self, slot: [
                 one

@@ -49,4 +49,4 @@ async def test_dry_run_publishes_nothing_and_hides_no_deleted_game(start, a, b):
     assert path.exists() and [record.sequence for record in query.listed("games")] == [1]
     await a.peer.offload("games", path, copies=1)
     await trio.sleep(60)
-    assert not path.exists() and 1 in [record.sequence for record in query.held()]
+    assert not path.exists() and 1 in [record.sequence for record in query.inventory_versions()]

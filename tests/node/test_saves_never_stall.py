@@ -255,7 +255,7 @@ async def lose_half_a_save(trainer: Machine, holder: Machine, newcomer: Machine)
         await trio.sleep(25 * step)
     await trainer.stop()
     await trio.sleep(60)
-    held = holder.peer.monitor._engine.core.query.held()
+    held = holder.peer.monitor._engine.core.query.inventory_versions()
     assert {(record.name, record.sequence) for record in held} == {("left", 1), ("left", 2), ("right", 1)}
 
 

@@ -26,7 +26,7 @@ class Pair:
         self._sides = [Lateness(core(self.world, index).query.arrears) for index in (0, 1)]
         self.play(1000, 1)
         self.world.run(90.0)
-        assert core(self.world, 1).query.held()
+        assert core(self.world, 1).query.inventory_versions()
 
     def play(self, size: int, versions: int, name: str = "games.db") -> None:
         for _ in range(versions):

@@ -170,7 +170,7 @@ class Machine:
         return labels_in(*(Path(one.path) for one in self.peer.artifacts() if one.path))
 
     def trash(self) -> list[Record]:
-        return self.peer._engine.core.query.trash()
+        return self.peer._engine.core.query.trash_records()
 
     def reported_last_copies(self) -> list[Path]:
         """Return the changed databases in damaged/ that `status` asks the user to rescue."""

@@ -59,7 +59,7 @@ def work_beside(files):
     play(world, VISITOR, range(3))
     world.publish(1, "models", "best.pth", size=100)
     world.run(300.0)
-    assert core(world, TRAINER).query.held_count() > files / 3
+    assert core(world, TRAINER).query.inventory_count() > files / 3
     return {
         "keep": calls(world, lambda: play(world, PLAYER, ["new"]), 120.0),
         "leave, and be awaited": calls(world, lambda: world.crash(VISITOR), 150.0),

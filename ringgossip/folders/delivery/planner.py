@@ -180,8 +180,8 @@ class Planner:
         A checksum file that came as a sidecar is up to date whenever its model is.
         """
         if (model := self._sidecars.model_of_checksum(slot)) is not None:
-            counting = self.query.counting_of(self.query.rivals(model))
-            return counting is None or self.satisfies(model, counting, exactly=False)
+            winner = self.query.winning_version(self.query.versions_by_author(model))
+            return winner is None or self.satisfies(model, winner, exactly=False)
         if (present := self.users.get(slot.path) or self.entry(slot)) is None:
             return False
         if target_of(record) and is_older(present, record) and self._pointers.is_waiting(slot):
@@ -277,8 +277,11 @@ class Planner:
         self._living = living
         self._saves.check_all(now)
         self.may_have_older |= dict.fromkeys(self._saves.take_searches(now))
-        for slot, (rivals, counting) in self._contested.items():
-            if any(rival.origin in changed for rival in rivals) or self.query.counting_of(rivals) != counting:
+        for slot, (rivals, winner) in self._contested.items():
+            if (
+                any(rival.origin in changed for rival in rivals)
+                or self.query.winning_version(rivals) != winner
+            ):
                 self.mark(slot)
 
     # --- one slot ---------------------------------------------------------------------------------
@@ -440,9 +443,9 @@ class Planner:
         if after is not None and (before is None or after.contents != before.contents):
             self._saves.placed(slot, after.key, now)
         self._sidecars.mark_checksums(slot, before)
-        if len(rivals := self.query.rivals(slot)) < 2:
+        if len(rivals := self.query.versions_by_author(slot)) < 2:
             return
-        self._contested[slot] = rivals, self.query.counting_of(rivals)
+        self._contested[slot] = rivals, self.query.winning_version(rivals)
         present = self.users.get(slot.path) or self.entry(slot)
         lacking = {rival.origin for rival in rivals if not self.has(slot, rival.root.hex())}
         rule = self.rule_for(slot)

@@ -46,7 +46,7 @@ class PointerDeliveries:
         only_first_version = [1]  # one author, at sequence 1
         return (
             slot in self._awaiting
-            and [rival.sequence for rival in self._query.rivals(slot)] != only_first_version
+            and [rival.sequence for rival in self._query.versions_by_author(slot)] != only_first_version
         )
 
     def choose(

@@ -332,7 +332,9 @@ class SaveDeliveries:
         entry = self._folder.entry(slot)
         if entry is not None and entry.key == newest.key:
             return None
-        earlier = self._query.counting_of([old for old in self._query.rivals(slot) if is_older(old, newest)])
+        earlier = self._query.winning_version(
+            [old for old in self._query.versions_by_author(slot) if is_older(old, newest)]
+        )
         if earlier is None:
             return None
         theirs = self._versions(earlier, now)

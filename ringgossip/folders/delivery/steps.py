@@ -63,8 +63,8 @@ class FolderSteps:
             return Obstacle(step, step.why_partial(), is_final=True)
         # `saved` leaves out later additions, such as an evaluator's results.
         missing = [file for file in step.saved if not self._is_here_or_unwanted(file)]
-        # `counting_of` returns None if no version of the file can be fetched any more.
-        lost = [file for file in missing if self._query.counting_of([file]) is None]
+        # `winning_version` returns None if no version of the file can be fetched any more.
+        lost = [file for file in missing if self._query.winning_version([file]) is None]
         if not lost:
             return Obstacle(step, f"files of {_authors(missing)} are still to arrive", is_final=False)
         slot = self._folder.slot_of(record.key)

@@ -136,8 +136,8 @@ class FolderVersions:
             return slot is not None
         if self._query.unlisted(record):  # withdrawn or expired
             return record.withdrawn and bool(record.life.partners)
-        # `rivals` has the listed record of each author for this path, the latest first.
-        if self._query.rivals(slot)[:1] != [record]:
+        # The latest version comes first.
+        if self._query.versions_by_author(slot)[:1] != [record]:
             return False  # Another author's file has that path.
         # `awaits`: this node wants the file, or will once its disk has room.
         return self.is_delivered(slot) or self._query.awaits(record)
@@ -217,7 +217,7 @@ class FolderVersions:
 
     def _latest_fetchable(self, slot: Slot) -> Record | None:
         """Return the version that readers should get: the latest, of any author, that can be fetched."""
-        return self._query.counting_of(self._query.rivals(slot))
+        return self._query.winning_version(self._query.versions_by_author(slot))
 
     def _preferred_copy(self, slot: Slot) -> Record | None:
         """Return the version on this node that an empty slot would get if partners did not matter."""

@@ -179,7 +179,7 @@ class Copies:
         newest = self._listed_as(version)
         if newest is None or self._query.in_bucket(newest):
             return newest
-        surviving = self._query.counting_of([newest])
+        surviving = self._query.winning_version([newest])
         return surviving if surviving is not None and _has_games(surviving, version) else None
 
 

@@ -210,7 +210,7 @@ class ShareRecords:
         ours = self.listed(folder)
         if ours is None or ours.life.pinned or ours.life.offloaded:
             return False
-        rivals = (rival for rival in self._query.rivals_of(ours.kind, folder) if rival.origin != ours.origin)
+        rivals = (rival for rival in self._query.rivals(ours.kind, folder) if rival.origin != ours.origin)
         return any(
             must_merge(ours, rival, self.counting(folder))
             for rival in rivals

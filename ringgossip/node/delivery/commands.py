@@ -130,7 +130,7 @@ class Announcer:
 
     def _note_coming(self, slot: Slot, is_awaited: bool) -> None:
         _, until = self._coming.pop(slot, (0, trio.current_time() + _LAST_SECONDS))
-        listed = self._planner.query.rivals(slot) if is_awaited else []
+        listed = self._planner.query.versions_by_author(slot) if is_awaited else []
         if listed and slot.path not in self._planner.users:
             self._coming[slot] = Entry.of(listed[0]).saved_ns, until
 

@@ -381,7 +381,7 @@ class Destination:
                 self.planner.mark(slot)
         query = self.planner.query
         for slot in self._waiters:  # No event reports a loss from before this node joined.
-            if query.counting_of(query.rivals(slot)) is None:
+            if query.winning_version(query.versions_by_author(slot)) is None:
                 self.planner.mark(slot)
         self.planner.check_authors(trio.current_time())
 

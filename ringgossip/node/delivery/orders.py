@@ -207,7 +207,7 @@ class Orders:
         query = self._engine.core.query
         if record.kind != "models" or not record.size:
             return frozenset()
-        roots = {record.root, (query.counting(slot) or record).root}
+        roots = {record.root, (query.winning_version_at(slot) or record).root}
         equal = (other for root in roots for other in query.with_root(record.kind, root)[-_MAX_EQUAL:])
         slots = (
             Slot.of(other.key, rule.by_node)

@@ -84,7 +84,10 @@ class Prefixes:
         """
         query, found = self._query, []
         ours = query.record(ArtifactKey(slot.kind, self._node, slot.name))
-        if not any(record and record.is_jsonl for record in (ours, *query.rivals(slot._replace(origin="")))):
+        if not any(
+            record and record.is_jsonl
+            for record in (ours, *query.versions_by_author(slot._replace(origin="")))
+        ):
             return []  # That spares the names of databases a search of the archive.
         for newest in query.named(slot.kind, slot.name):
             twins = query.with_root(slot.kind, newest.root) if newest.life.renamed else [newest]
@@ -109,7 +112,7 @@ class Prefixes:
 
         Two trainers have published old copies of a player's file. Each would otherwise keep the other's.
         """
-        rivals = self._query.rivals(slot)
+        rivals = self._query.versions_by_author(slot)
         if all(rival.key == chosen.key or rival.size == chosen.size for rival in rivals):
             return chosen
         here = filter(None, (self._query.visible(rival.key) for rival in rivals))

@@ -286,8 +286,8 @@ class WaitForAll:
                 if not (listed := self._due(folder, slot)):
                     self._is_stale = True
                     break
-                counting = self._query.counting_of(listed)
-                best = counting or listed[0]
+                winner = self._query.winning_version(listed)
+                best = winner or listed[0]
                 # An author that publishes faster than we download must not make the caller wait forever.
                 if target is None or target.key != best.key or is_older(best, target):
                     target = best
@@ -306,7 +306,7 @@ class WaitForAll:
                 if _leads_to_changed_last_copy(self._engine, path):
                     self._found.append(Found(target, path, f"{path} {_CHANGED}"))
                     break
-                if counting is None:
+                if winner is None:
                     self._lost[path] = best
                     self._missing[path] = why_out_of_reach(self._query, best)
                     return

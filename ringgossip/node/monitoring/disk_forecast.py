@@ -130,6 +130,9 @@ async def sample_disk(forecast: DiskForecast, engine: Engine) -> None:
     while True:
         if (disk := engine.core.query.disk()) is not None:
             forecast.add(
-                trio.current_time(), disk, engine.core.query.held_bytes(), engine.core.query.replica_bytes()
+                trio.current_time(),
+                disk,
+                engine.core.query.bytes_by_kind(),
+                engine.core.query.replica_bytes(),
             )
         await trio.sleep(INTERVAL)

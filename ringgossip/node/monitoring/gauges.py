@@ -21,7 +21,7 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
     states = Counter(member.state for member in query.recent_members(now))
     # Alerts use the age, so that leaves out the time for which repair awaits a holder.
     below, oldest = query.count_short(), query.longest_shortage(now)
-    breakers = Counter(breaker.state for _, breaker in query.breakers(now))
+    breakers = Counter(breaker.state for _, breaker in query.breaker_views(now))
     return {
         "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
         "oldest_below_copies_seconds": ("Longest time that an artifact has had too few copies", oldest),

@@ -63,6 +63,6 @@ class NodeLag:
                 f"{text}: it is stopped or unreachable",
                 f"start the peer on {node}, or another node that wants {key.kind}",
             )
-        is_pulled = any(self._query.is_pulled(record.root) for record in self._query.held_of(key))
+        is_pulled = any(self._query.is_pulled(record.root) for record in self._query.held(key))
         cause = "it is still being sent" if is_pulled else "no node is downloading it from here"
         return problem("lagging", f"{text}: {cause}", f"`ringgossip status` on {node} says more")

@@ -140,10 +140,10 @@ class Monitor:
         problems = [Problem.read(one) for one in health.problems]
         members = self.recent_members()
         outcomes = self._outcomes
-        held = core.query.held_count()
+        held = core.query.inventory_count()
         add_up = partial(engine.store.stored, core.query.is_backup_copy)
         # The sizes are added up again early if their total has changed by about a tenth.
-        scale = round(10 * math.log1p(core.query.held_bytes().total()))
+        scale = round(10 * math.log1p(core.query.bytes_by_kind().total()))
         stored = self._stored.get(add_up, count=held, now=now, situation=scale)
         counters = {
             "chunk_bytes_received": 0,
@@ -385,7 +385,7 @@ class Monitor:
 
     def breakers(self) -> tuple[BreakerShape, ...]:
         """Return every route to a peer that failed and has not worked since."""
-        return tuple(map(breaker_to_json, self._engine.core.query.breakers(trio.current_time())))
+        return tuple(map(breaker_to_json, self._engine.core.query.breaker_views(trio.current_time())))
 
     @property
     def certificate_ends(self) -> int:

@@ -73,7 +73,7 @@ class OldNames:
             self._search_again(name)
             return
         is_safe = query.is_safe(after, Purpose.DELETED_FILE)
-        may_withdraw = rename.may_withdraw and not has_earlier_files(before, query.held_of(before.key))
+        may_withdraw = rename.may_withdraw and not has_earlier_files(before, query.held(before.key))
         # What a holder keeps beside the last version may be an earlier file that we have forgotten.
         if is_safe and may_withdraw and not query.has_kept_versions(before.key.hash):
             await withdraw_renamed(self._publisher, before.key, after.name)

@@ -119,7 +119,7 @@ class OwnSteps:
         """
         refusal = f"nothing is set aside after {point.step.folder}"
         for file in delivered:
-            if self._query.counting_of([file]) is None:
+            if self._query.winning_version([file]) is None:
                 why = why_out_of_reach(self._query, file)
                 raise OperationFailed(f"{refusal}, because {file.name} is missing: {why}")
         if self._query.first_read_warning(trio.current_time()):

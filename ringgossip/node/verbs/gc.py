@@ -18,11 +18,11 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
     before = await workers.call(partial(usage.usage, data))
     query = engine.core.query
     history = {
-        "files": len(query.trash()),
+        "files": len(query.trash_records()),
         "bytes": query.trash_bytes(),
         "budget_bytes": query.trash_budget(),
     }
-    own = (record for record in engine.core.query.held() if record.origin == engine.core.name)
+    own = (record for record in engine.core.query.inventory_versions() if record.origin == engine.core.name)
     request = GcRequest(dry_run, force, frozenset(filter(engine.store.is_users_file, own)))
     rows: list[GcRow] = await engine.request(request)
     removed = [_to_json(row) for row in rows if not row.obstacle]

@@ -320,7 +320,7 @@ class VersionVerbs:
 
         async with trio.open_nursery() as nursery:
             for record in records:
-                if self._query.counting_of([record]) is not None:
+                if self._query.winning_version([record]) is not None:
                     nursery.start_soon(deliver, record)
         if errors:
             raise errors[0]
@@ -338,7 +338,7 @@ class VersionVerbs:
             if is_extract(record.key) or is_bundle(record) or record.life.offloaded or record.life.renamed:
                 continue
             is_back = any([await trio.Path(share.folder / record.name).exists() for share in shares])
-            if is_back or query.counting_of([record]) is None:
+            if is_back or query.winning_version([record]) is None:
                 continue
             artifact = await self.wait_for(kind, record.name, origin=record.origin, timeout=_until(deadline))
             warning = (

@@ -36,11 +36,11 @@ def _is_prefix(record: Record, delivered: Entry | None) -> bool:
     return delivered is not None and record.key != delivered.key and record.root.hex() in delivered.prefixes
 
 
-def _may_have_other_name(local: Record, counting: Record | None, delivered: Entry | None) -> bool:
+def _may_have_other_name(local: Record, winner: Record | None, delivered: Entry | None) -> bool:
     """A rotation has emptied a path. While its next file is on the way, the old games must not return."""
-    if counting is None or local.sequence >= counting.sequence:
+    if winner is None or local.sequence >= winner.sequence:
         return local.life.renamed
-    is_earlier_file = descent(local, counting) is Descent.NEW_EPOCH
+    is_earlier_file = descent(local, winner) is Descent.NEW_EPOCH
     return local.life.renamed or (delivered is None and is_earlier_file)
 
 
@@ -126,13 +126,13 @@ class Choice:
             return contenders(slot.kind, slot.name) or contenders(slot.kind, f"{slot.name}/")
         return [record for record in self.records(slot) if not self._catalog.unlisted(record)][:1]
 
-    def counting(self, listed: list[Record]) -> Record | None:
+    def winning_version(self, listed: list[Record]) -> Record | None:
         """Return the version that counts: the latest one that a living member holds."""
         return latest(map(self._placement.current, listed))
 
     def readable(self, newest: Record) -> Record | None:
         """Return the newest version of an artifact that can be read here, also on a shared disk."""
-        shown = self._shared_storage.shown(newest.key)
+        shown = self._shared_storage.shared_copy(newest.key)
         found = filter(None, [self._versions.visible(newest.key), None if shown is None else shown.record])
         since = self._older_versions.ended_at(newest)
         return max(
@@ -141,7 +141,7 @@ class Choice:
             default=None,
         )
 
-    def available(self, slot: Slot, *, across_ends: bool = False) -> list[tuple[Record, list[PeerId]]]:
+    def obtainable(self, slot: Slot, *, across_ends: bool = False) -> list[tuple[Record, list[PeerId]]]:
         """Return the versions that living members hold, the latest first, each with those members."""
         found = [
             version
@@ -163,8 +163,8 @@ class Choice:
         return Otherwise.LATER if is_new and self._is_reading(slot.kind, slot.name, now) else chosen
 
     def candidates(self, slot: Slot, delivered: Entry | None, now: float, all_here: bool) -> list[Record]:
-        """Return the `rivals` that may get the path. With `all_here`, as if this node had every replica."""
-        listed = [rival for rival in self.rivals(slot) if not _is_prefix(rival, delivered)]
+        """Return the versions that may get the path. With `all_here`, as if this node had every replica."""
+        listed = [rival for rival in self.versions_by_author(slot) if not _is_prefix(rival, delivered)]
         listed = [rival for rival in listed if not self._is_skipped(rival)] or listed
         is_contested = len(listed) > 1 and KINDS[slot.kind].live
         return self._first_living(listed, delivered, now, all_here) if is_contested else listed
@@ -176,7 +176,7 @@ class Choice:
     def awaited(self, slot: Slot, delivered: Entry | None, now: float) -> Record | None:
         """Return another node's version that `delivery` would choose if this node had every replica."""
         listed = self.candidates(slot, delivered, now, all_here=True)
-        record = self.counting(listed)
+        record = self.winning_version(listed)
         if record is None or record.origin == self._name:
             return None
         if delivered and (delivered.was_taken(record) or self._is_ahead(delivered, record, listed)):
@@ -212,7 +212,7 @@ class Choice:
         member = None if peer is None else self._membership.member(peer)
         return member is not None and member.boot * 1000 <= record.life.published_at
 
-    def rivals(self, slot: Slot) -> list[Record]:
+    def versions_by_author(self, slot: Slot) -> list[Record]:
         """Return the listed records of the authors that may be delivered in a slot."""
         if is_extract(ArtifactKey(*slot)):
             return []  # The user has deleted these games.
@@ -232,7 +232,7 @@ class Choice:
         """Return the authors whose data is missing because `shown` has their path."""
         if slot.kind == "models":  # A later model is meant to replace an earlier one.
             return []
-        rivals = self.rivals(slot)
+        rivals = self.versions_by_author(slot)
         roots = [rival.root for rival in rivals if rival.key == shown]
         others = (rival.origin for rival in rivals if roots and rival.root not in roots)
         # A successor may take over any other file, but its games do not replace those of a node that is gone.
@@ -269,12 +269,12 @@ class Choice:
 
     def _best_local(self, slot: Slot, listed: list[Record], delivered: Entry | None) -> Record | None:
         """Return the version on this node that comes closest to the one that counts."""
-        counting = self.counting(listed)
+        winner = self.winning_version(listed)
         # An older version by the same author will do, or an author that publishes faster than we download
         # would never be delivered. Another author's will not: it may be a leftover.
-        eligible = (record for record in listed if counting is None or record.key == counting.key)
+        eligible = (record for record in listed if winner is None or record.key == winner.key)
         local = latest(map(self.readable, eligible))
-        if local is not None and _may_have_other_name(local, counting, delivered):
+        if local is not None and _may_have_other_name(local, winner, delivered):
             return None
         if local is None or slot.origin:
             return local
@@ -290,7 +290,7 @@ class Choice:
         newest = self._catalog.get(delivered.key)
         if newest is None:
             return local or Otherwise.LEAVE  # The index was lost, and the record has yet to come back.
-        copy = self._versions.visible(newest.key) or self._shared_storage.shown(newest.key)
+        copy = self._versions.visible(newest.key) or self._shared_storage.shared_copy(newest.key)
         if self._undo.is_set_aside(newest.key):
             copy = None
         if delivered.is_link and copy is None:
@@ -300,7 +300,7 @@ class Choice:
         if self._flags.is_pinned(newest.key):
             return Otherwise.LEAVE
         has_expired = self._catalog.unlisted(newest) is Unlisted.EXPIRED
-        if has_expired and copy is None and self.counting(listed) is None:
+        if has_expired and copy is None and self.winning_version(listed) is None:
             return Otherwise.REMOVE  # A delivery ends with its replica, so the guard decides about both.
         if not listed and newest.life.renamed and not has_expired:
             return Otherwise.RENAMED

@@ -96,7 +96,7 @@ class Pointing:
 
     def _stand_ins(self, slot: Slot, pointer: Record) -> list[Record]:
         """Return the versions that may take the place of a pointer whose target is missing."""
-        held = [version for newest in self._choice.rivals(slot) for version in self._held(newest)]
+        held = [version for newest in self._choice.versions_by_author(slot) for version in self._held(newest)]
         if KINDS[slot.kind].live:
             return held  # Its first author keeps the path, but a later one may have replaced the target.
         return [version for version in held if is_older(version, pointer)]

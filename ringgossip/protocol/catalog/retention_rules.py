@@ -182,7 +182,7 @@ class RetentionRules:
         if now < self._due:
             return []
         self._due = NEVER
-        if not self.may_sign(now):
+        if not self.knows_own_records(now):
             self._due = now + _DELAY
             return []
         listed = self._to_judge()
@@ -250,7 +250,7 @@ class RetentionRules:
     def expire(self, record: Record, end: Life, now: float) -> Out:
         """End a name for a mirror, which asks again for as long as the name is listed."""
         is_current = self._catalog.get(record.key) == record and not self._authorship.is_busy(record.key)
-        if not (is_current and self.may_sign(now)):
+        if not (is_current and self.knows_own_records(now)):
             return []
         is_by_mirror = bool(end.series) or end.renamed  # The command `expire` gives no series.
         if record.origin != self._name:
@@ -260,7 +260,7 @@ class RetentionRules:
         end = end._replace(undoable=is_guess and self._allows_undo(record.key, record.life))
         return self._authorship.withdraw(REPUBLICATION, record.key, now, end)
 
-    def may_sign(self, now: float) -> bool:
+    def knows_own_records(self, now: float) -> bool:
         """After a restore, our records are outdated until the first exchange."""
         return self._authorship.ready and (self._authorship.informed or now >= self._started + ALONE)
 

@@ -82,12 +82,12 @@ class Queries(MemberQueries):
         self.retired_certificates = m.catalog.retired_certificates
         self.recent_members = m.survivors.recent_members
         self.extended = m.extensions.extended
-        self.extension_of = m.extensions.order_for
+        self.extension_of = m.extensions.extension_of
         self.extension_orders = m.extensions.orders
         self.token_nodes = m.membership.token_nodes
         self.refused = m.membership.refused
         self.usurper = m.membership.usurper
-        self.breakers = views.breaker_views
+        self.breaker_views = views.breaker_views
         self.limits_hit = m.limits_hit.latest
 
         # The catalog: the newest record of each artifact.
@@ -99,17 +99,17 @@ class Queries(MemberQueries):
         self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
         self.with_root = m.catalog.with_root
-        self.rivals_of = m.catalog.rivals  # the same, without reading archived records that hide nothing
+        self.rivals = m.catalog.rivals  # the same, without reading archived records that hide nothing
         self.latest = m.catalog.latest
         self.steps = m.catalog.steps
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_unlisted = m.catalog.is_unlisted
-        self.knows_own_records = m.retention_rules.may_sign
+        self.knows_own_records = m.retention_rules.knows_own_records
         self.is_cut_off = m.catalog.cutoffs.ends
         self.may_publish = m.authorship.may_publish
         self.dropped_protections = m.authorship.dropped_protections
         self.is_current_name = m.choice.is_current_name
-        self.set_root = m.catalog.added_root
+        self.added_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
         self.pointers = m.series.pointers
         self.named_paths = m.series.named_paths
@@ -118,10 +118,10 @@ class Queries(MemberQueries):
         self.target_slots = pointing.slots
         self.is_target_there = pointing.is_there
         self.sidecars = m.choice.sidecars
-        self.obtainable = m.choice.available
-        self.rivals = m.choice.rivals
+        self.obtainable = m.choice.obtainable
+        self.versions_by_author = m.choice.versions_by_author
         self.candidates = m.choice.candidates
-        self.counting_of = m.choice.counting
+        self.winning_version = m.choice.winning_version
         self.left_out = m.choice.left_out
         self.is_living = m.choice.is_living
         self.is_from_present_run = m.choice.is_from_present_run
@@ -129,8 +129,8 @@ class Queries(MemberQueries):
 
         # Our own copies.
         self.holds = m.inventory.holds
-        self.held = m.inventory.versions
-        self.held_of = m.versions.held
+        self.inventory_versions = m.inventory.versions
+        self.held = m.versions.held
         self.available = m.inventory.available
         self.visible = m.versions.visible
         self.all_visible = m.versions.all_visible
@@ -138,18 +138,18 @@ class Queries(MemberQueries):
         self.is_ours = m.versions.is_ours
         self.undo_copies = m.undo.copies
         self.has_other_trainer = m.undo.has_other_trainer
-        self.trash = m.trash.records
+        self.trash_records = m.trash.records
         self.trash_budget = m.trash.budget
         self.predecessors = m.predecessors.kept
-        self.extractable = m.extraction.candidates
+        self.extraction_candidates = m.extraction.candidates
         self.has_share = m.eviction.has_share
         self.is_pinned = m.flags.is_pinned
         self.is_overtaken = m.flags.is_overtaken
         self.overwrite_obstacle = m.guard.overwrite_obstacle
         self.may_be_overlay = m.guard.may_be_overlay
         self.is_pulled = m.serving.is_pulled
-        self.shared_copy = m.shared_storage.shown  # a file that another node put on our shared disk
-        self.has_shared_copy = m.shared_storage.shows
+        self.shared_copy = m.shared_storage.shared_copy  # a file that another node put on our shared disk
+        self.has_shared_copy = m.shared_storage.has_shared_copy
 
         # Copies in the cluster.
         self.has_kept_versions = m.replica_map.has_kept_versions
@@ -171,9 +171,9 @@ class Queries(MemberQueries):
         self.is_readable_here = views.is_readable_here
         self.catalog_size = m.catalog.__len__
         self.has_more_under_way = m.unsent_versions.has_more_under_way
-        self.held_databases = m.inventory.databases
-        self.held_count = m.inventory.count
-        self.held_bytes = m.inventory.bytes_by_kind
+        self.inventory_databases = m.inventory.databases
+        self.inventory_count = m.inventory.count
+        self.bytes_by_kind = m.inventory.bytes_by_kind
         self.search = search.find
 
         # The bucket.
@@ -280,7 +280,7 @@ class Queries(MemberQueries):
 
     def replica_bytes(self) -> Counter[str]:
         """Return the size of our copies of other nodes' artifacts, by kind."""
-        return self.held_bytes() - self._m.inventory.bytes_of(self._m.name)
+        return self.bytes_by_kind() - self._m.inventory.bytes_of(self._m.name)
 
     def trash_bytes(self) -> int:
         """Return the size of the trash. Thread-safe."""
@@ -290,9 +290,9 @@ class Queries(MemberQueries):
         """Return the artifacts that are pinned on this node."""
         return [key for key, _ in self._m.flags.table(PINNED)]
 
-    def counting(self, slot: Slot) -> Record | None:
+    def winning_version_at(self, slot: Slot) -> Record | None:
         """Return the version that counts for a name, which `wait` aims at."""
-        return self._m.choice.counting(self._m.choice.listed(slot))
+        return self._m.choice.winning_version(self._m.choice.listed(slot))
 
     def can_be_left(self, record: Record) -> bool:
         """Return whether the bucket has a version, or a staying member that is linked and not suspected."""
@@ -329,7 +329,7 @@ class Queries(MemberQueries):
 
     def is_lost(self, record: Record) -> bool:
         """Return whether no living member has a version, and the bucket, even a failing one, lists none."""
-        return self.counting_of([record]) is None and not self._m.placement.in_bucket(record)
+        return self.winning_version([record]) is None and not self._m.placement.in_bucket(record)
 
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""

@@ -148,14 +148,14 @@ class SharedStorage:
 
     # --- what is shown ------------------------------------------------------------------
 
-    def shown(self, key: ArtifactKey) -> Shown | None:
+    def shared_copy(self, key: ArtifactKey) -> Shown | None:
         """Return the version of an artifact that is readable where another member stored it."""
         found = self._shown.get(key)
         return None if found is None else found[0]
 
-    def shows(self, record: Record) -> bool:
+    def has_shared_copy(self, record: Record) -> bool:
         """Return whether this or a later version is shown."""
-        found = self.shown(record.key)
+        found = self.shared_copy(record.key)
         return found is not None and found.record.sequence >= record.sequence
 
     def is_unreadable(self, record: Record, asked: bool = True) -> bool:
@@ -196,7 +196,7 @@ class SharedStorage:
     def _queue_lookup(self, record: Record, now: float) -> Out:
         """Queue a location request for a version that may be on the shared disk."""
         busy = self._open.get(record.key)
-        if self.shows(record) or (busy is not None and busy.record == record):
+        if self.has_shared_copy(record) or (busy is not None and busy.record == record):
             return []
         self._queue[record.key] = record
         return self._start_lookups(now)
@@ -258,7 +258,7 @@ class SharedStorage:
         if not self._may_show(record):
             self._shown.pop(key, None)
             return out
-        before = self.shown(key)
+        before = self.shared_copy(key)
         self._shown[key] = (Shown(record, path, lookup.mate), lookup.place)
         self._clear_failures(key)
         if before is not None and (before.record, before.path) == (record, path):
@@ -275,7 +275,7 @@ class SharedStorage:
         """
         record = lookup.record
         del self._open[record.key]
-        shown = self.shown(record.key)
+        shown = self.shared_copy(record.key)
         if shown is not None and shown.record == record:
             del self._shown[record.key]
         out = self._start_lookups(now)

@@ -126,7 +126,7 @@ class Fetching:
 
         `is_backup`: another node's repair or drain asks for it, and no user.
         """
-        if self._shared_storage.shows(record):
+        if self._shared_storage.has_shared_copy(record):
             return "present", []
         if self._shared_storage.group_holder(record) is None or self._shared_storage.is_unreadable(record):
             return self.pull(record, priority, limit, now, is_backup)

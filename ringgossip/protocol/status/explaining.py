@@ -362,7 +362,7 @@ class Explainer:
         self, record: Record, peer: PeerId, reason: str, held: bool, wanted: bool, all_gone: str
     ) -> str:
         name = self._name_of(peer)
-        shown = self._shared_storage.shown(record.key) if peer == self._me else None
+        shown = self._shared_storage.shared_copy(record.key) if peer == self._me else None
         if shown is not None:
             via = self._name_of(shown.via)
             return (

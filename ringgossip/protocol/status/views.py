@@ -65,13 +65,13 @@ class Views:
 
     def is_readable_here(self, record: Record) -> bool:
         """Return whether an artifact's current version can be read here, given its newest record."""
-        shown = self._shared_storage.shown(record.key)
+        shown = self._shared_storage.shared_copy(record.key)
         current = self._placement.current(record) or record
         return self._inventory.holds(current) or (shown is not None and shown.record == current)
 
     def artifact_view(self, record: Record) -> ArtifactView:
         """Return one artifact with its holders."""
-        complete, shown = self._inventory.holds(record), self._shared_storage.shown(record.key)
+        complete, shown = self._inventory.holds(record), self._shared_storage.shared_copy(record.key)
         holders = set(map(self._name_of, self._placement.living(self._holders(record))))
         if complete:
             holders.add(self._name)

@@ -395,9 +395,9 @@ def _catalogs(nodes: list[Node]) -> list[str]:
         folders = [folders_of(kind) for kind in query.kinds]
         # Added kinds and folder kinds are compared only among the peers that know them.
         for kind in (*query.kinds[len(FIRST_KINDS) :], *folders):
-            sets.setdefault(kind, {}).setdefault(query.set_root(kind), []).append(node)
+            sets.setdefault(kind, {}).setdefault(query.added_root(kind), []).append(node)
         for set_ in JOINED.values():
-            sets.setdefault(set_, {}).setdefault(query.set_root(set_), []).append(node)
+            sets.setdefault(set_, {}).setdefault(query.added_root(set_), []).append(node)
     differing = [list(roots.values()) for roots in sets.values() if len(roots) > 1]
     return [f"L1: catalogs differ: {_missing(alike)}" for alike in differing]
 
@@ -538,7 +538,7 @@ def breaker_problems(world: Cluster) -> list[str]:
     by_peer = {node.certificate.peer_id: node for node in nodes}
     found = []
     for node, query in queries_of(nodes).items():
-        for _, view in query.breakers(node.clock()):
+        for _, view in query.breaker_views(node.clock()):
             other = by_peer.get(view.peer)
             if view.state == "open" and other and (accepts[node.index] or accepts[other.index]):
                 text = f"has an open breaker for {other.name} by {view.route}: {view.reason}"

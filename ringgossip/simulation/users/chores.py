@@ -145,7 +145,7 @@ class Chores:
         names = dict.fromkeys(record.name for record in core.query.with_archived("models"))
         codes = {one.code for one in core.query.problems(self._node.clock())}
         return Shown(
-            {name: core.query.counting(Slot("models", "", name)) for name in names},
+            {name: core.query.winning_version_at(Slot("models", "", name)) for name in names},
             self.collected if spec.rules.collects else None,
             explains_expiry="expiry_blocked" in codes,
             explains_keep="keep_blocked" in codes or ("keep_reached" in codes and core.query.has_share()),

@@ -118,7 +118,7 @@ def test_short_drain_moves_many_epochs_and_counts_them():
     world.restart(1)
     world.run(1.0)
     report = drain(world, 0, 5.0)
-    assert not report.below and report.copied >= 10 and len(core(world, 1).query.held()) == 12
+    assert not report.below and report.copied >= 10 and len(core(world, 1).query.inventory_versions()) == 12
 
 
 @pytest.mark.slow
@@ -149,7 +149,9 @@ def test_new_data_folder_with_the_same_sequence_overwrites_nothing():
         assert second.sequence == first.sequence
         world.restart(1)
         world.run(120.0)
-        assert {first.root, second.root} <= {record.root for record in core(world, 1).query.held()}
+        assert {first.root, second.root} <= {
+            record.root for record in core(world, 1).query.inventory_versions()
+        }
 
 
 def test_lasting_node_does_not_evict_on_the_pledges_of_ephemeral_ones_and_says_so():

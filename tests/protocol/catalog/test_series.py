@@ -41,7 +41,7 @@ def listed(world, index=READER):
 
 
 def held(world, index=READER):
-    return sorted(f"{one.origin}/{one.name}" for one in core(world, index).query.held())
+    return sorted(f"{one.origin}/{one.name}" for one in core(world, index).query.inventory_versions())
 
 
 def taken_over(old, new, *steps, **successor):
@@ -220,7 +220,7 @@ def test_slow_node_finishes_and_keeps_one_checkpoint_until_gc_is_forced():
     for step in range(8):
         world.publish(OLD, "models", f"c{step}", size=4000 * KB)
         world.run(2.5)
-    [record] = core(world, READER).query.held()
+    [record] = core(world, READER).query.inventory_versions()
     assert core(world, READER).query.is_unlisted(record.key)
     assert core(world, READER).query.delivery(Slot.of(record.key), None) == record
     [row] = request(world, READER, GcRequest())

@@ -38,7 +38,9 @@ def publish(world: World, index: int, name: str, size: int, **more: object) -> N
 
 def held(world: World) -> list[str]:
     """Return the versions on the hub, as `origin/name kilobytes`."""
-    return sorted(f"{one.origin}/{one.name} {one.size // KB}" for one in core(world, HUB).query.held())
+    return sorted(
+        f"{one.origin}/{one.name} {one.size // KB}" for one in core(world, HUB).query.inventory_versions()
+    )
 
 
 def set_quota(world: World, **quota: int) -> None:

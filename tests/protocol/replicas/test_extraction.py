@@ -183,8 +183,8 @@ def test_extract_is_pledged_for_its_predecessor_while_a_later_version_is_here():
 
 def test_extract_is_not_delivered():
     node = Holder()
-    assert node.m.choice.rivals(Slot.of(node.third.key))
-    assert not node.m.choice.rivals(Slot.of(node.extract("lasting").key))
+    assert node.m.choice.versions_by_author(Slot.of(node.third.key))
+    assert not node.m.choice.versions_by_author(Slot.of(node.extract("lasting").key))
 
 
 def test_extract_displaces_no_database_from_newest():

@@ -287,7 +287,7 @@ def test_an_author_on_a_shared_disk_gets_its_own_rollback() -> None:
     record = roll_back(world, 0, 1)
     world.run(60.0)
     assert core(world, 0).machines.inventory.holds(record)
-    shown = core(world, 2).machines.shared_storage.shown(KEY)
+    shown = core(world, 2).machines.shared_storage.shared_copy(KEY)
     assert shown is not None and shown.record == record
 
 

@@ -37,7 +37,7 @@ def recall(world: World, requester: int, record: Record) -> None:
 
 
 def trash(world: World) -> list[Record]:
-    return core(world, HOLDER).query.trash()
+    return core(world, HOLDER).query.trash_records()
 
 
 @pytest.mark.parametrize(("reads", "is_recalled"), [(("games",), False), (("models",), True)])

@@ -38,7 +38,7 @@ def publish(world: World, by: int = 0, kind: str = "models", name: str = "best.p
 
 
 def shown(world: World, index: int, key: ArtifactKey = KEY) -> Shown | None:
-    return core(world, index).machines.shared_storage.shown(key)
+    return core(world, index).machines.shared_storage.shared_copy(key)
 
 
 def pair(world: World, key: ArtifactKey = KEY) -> tuple[int, int]:

@@ -44,7 +44,9 @@ def take_both_steps(world, **terms):
 
 
 def held(world, index=PLAYER):
-    return sorted(f"{record.name}@{record.sequence}" for record in core(world, index).query.held())
+    return sorted(
+        f"{record.name}@{record.sequence}" for record in core(world, index).query.inventory_versions()
+    )
 
 
 def let_pass(world, seconds, *nodes):

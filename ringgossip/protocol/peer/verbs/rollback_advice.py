@@ -21,7 +21,7 @@ def why_not_found(m: Machines, slot: Slot, sequence: int, deadline: float) -> Ta
         return _other_name(m, slot, sequence) or cause
     if not any(map(m.catalog.has_history, newest)):
         return f"{cause}, which ends its history; if you still have the file, publish it again"
-    announced = m.choice.available(slot, across_ends=True)
+    announced = m.choice.obtainable(slot, across_ends=True)
     ended = yield from versions.ended_versions(m, slot, deadline)
     known = versions.merged(slot.kind, announced, ended)
     cause = versions.why_unavailable(m, slot, sequence, ended)

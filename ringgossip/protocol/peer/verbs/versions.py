@@ -40,7 +40,7 @@ def find(
         yield Pause(out, m.tasks.now)
     while any(m.older_versions.is_pending(key, sequence) for key in keys) and m.tasks.now < deadline:
         yield Pause([], deadline)
-    return m.choice.available(slot, across_ends=across_ends)
+    return m.choice.obtainable(slot, across_ends=across_ends)
 
 
 def find_near(m: Machines, slot: Slot, target: Record, deadline: float) -> Task[list[Record]]:
@@ -146,7 +146,7 @@ def why_unavailable(m: Machines, slot: Slot, sequence: int, ended: Iterable[Kept
         return f"{slot.origin} has not published it" if slot.origin else "no node has published it"
     if not any(map(m.catalog.has_history, newest)):
         return f"it is {m.catalog.unlisted(newest[0])}"
-    announced = {record.sequence for record, _ in m.choice.available(slot)}
+    announced = {record.sequence for record, _ in m.choice.obtainable(slot)}
     numbers = sorted(announced.union(version.sequence for version in ended if version.sequence != sequence))
     listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))
     # Holders do not announce their history, so an empty list does not mean that there is no version.
@@ -176,7 +176,7 @@ def fetch(m: Machines, record: Record) -> tuple[str, Out]:
 
 def is_shown(m: Machines, record: Record) -> bool:
     """Return whether another node has put this very version on our shared disk."""
-    shown = m.shared_storage.shown(record.key)
+    shown = m.shared_storage.shared_copy(record.key)
     return shown is not None and shown.record == record
 
 

@@ -83,7 +83,7 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
         if is_live:
             yield from newest_records(m, slot, deadline)
         listed = m.choice.listed(slot)
-        best = m.choice.counting(listed)
+        best = m.choice.winning_version(listed)
         if target is None or best is None or is_older(best, target) or target.sequence <= above:
             target = best
         wanted = _wanted(listed, best)
