@@ -69,22 +69,22 @@ def load_config(
     from_env = from_environment(environment)
     for key, text in (token or {}).items():
         from_env.setdefault(key, FromEnvironment(key, TOKEN_VARIABLE, text))
-    given = {"node": node, "data": data, "credentials": credentials, **(flags or {})}
-    added = {key: given.pop(key) for key in ("share", "deliver") if given.get(key)}
-    said = {key: str(value) for key, value in given.items() if value}
-    for key in said:
+    arguments = {"node": node, "data": data, "credentials": credentials, **(flags or {})}
+    added = {key: arguments.pop(key) for key in ("share", "deliver") if arguments.get(key)}
+    from_flags = {key: str(value) for key, value in arguments.items() if value}
+    for key in from_flags:
         from_env.pop(key, None)
     file = None if path is None else Path(path)
     document = Document() if file is None else read_document(file)
     load = _load_hosts if is_hosts_file(document.value) else _load_node
-    usual = _complete(file, document.value, said, from_env) if load is _load_node else {}
+    default_origins = _complete(file, document.value, from_flags, from_env) if load is _load_node else {}
     if file is None:
-        _require(said.keys() | from_env.keys())
-    settings = load(file or Path("node.yaml"), document, said, from_env)
+        _require(from_flags.keys() | from_env.keys())
+    settings = load(file or Path("node.yaml"), document, from_flags, from_env)
     settings = with_folders(settings, added)
     settings = replace(
         settings,
-        origins={**settings.origins, **usual},
+        origins={**settings.origins, **default_origins},
         notices=(*settings.notices, *slips(environment), *braces(settings)),
     )
     return _advertise_mapped_port(_apply_no_proxy(settings, environment), environment)
@@ -140,7 +140,7 @@ def _apply_no_proxy(settings: PeerConfig, environment: Mapping[str, str]) -> Pee
 
 
 def _complete(
-    path: Path | None, keys: object, said: Mapping[str, str], from_env: dict[str, FromEnvironment]
+    path: Path | None, keys: object, from_flags: Mapping[str, str], from_env: dict[str, FromEnvironment]
 ) -> dict[str, str]:
     """Add to `from_env` the unset keys that the credentials and the data folder know; return their sources.
 
@@ -150,15 +150,17 @@ def _complete(
     written = {key for key, value in keys.items() if value is not None} if isinstance(keys, dict) else set()
 
     def folder_of(key: str) -> Path | None:
-        if path is not None and key in written and key not in said:
+        if path is not None and key in written and key not in from_flags:
             return folder_named_in(path, keys, key)
-        text = said.get(key) or (key in from_env and from_env[key].text)
+        text = from_flags.get(key) or (key in from_env and from_env[key].text)
         return folder_named_in(Path("node.yaml"), {key: text}, key)
 
-    data, usual = folder_of("data") or default_data(), USUAL_CREDENTIALS if path is None else path.parent
+    data = folder_of("data") or default_data()
+    default_folder = USUAL_CREDENTIALS if path is None else path.parent
     # If the usual folder has a node.yaml, do not guess: that file should be used.
-    is_enrolled = os.path.exists(usual / "node.crt") and (path or not (usual / "node.yaml").exists())  # noqa: PTH110
-    folder = folder_of("credentials") or (usual if is_enrolled else data / CREDENTIALS)
+    has_certificate = os.path.exists(default_folder / "node.crt")  # noqa: PTH110
+    is_enrolled = has_certificate and (path or not (default_folder / "node.yaml").exists())
+    folder = folder_of("credentials") or (default_folder if is_enrolled else data / CREDENTIALS)
     is_in_data = folder == data / CREDENTIALS
     if not is_in_data and written >= {"cluster", "node", "data"}:
         return {}  # Nothing is missing, which saves the import of `cryptography`.
@@ -178,8 +180,8 @@ def _complete(
     }
     if is_in_data and (data / JOIN_TOKEN).exists():  # The other machines rely on this address.
         found["advertise"] = (last_flag(data, "--advertise"), EARLIER_RUN)
-    given = {*written, *said, *from_env}
-    added = {key: entry for key, entry in found.items() if entry[0] and key not in given}
+    set_keys = {*written, *from_flags, *from_env}
+    added = {key: entry for key, entry in found.items() if entry[0] and key not in set_keys}
     for key, (text, origin) in added.items():
         from_env[key] = FromEnvironment(key, origin, text)
     return {key: origin for key, (_, origin) in added.items()}
@@ -188,16 +190,16 @@ def _complete(
 def _advertise_mapped_port(settings: PeerConfig, environment: Mapping[str, str]) -> PeerConfig:
     """Advertise the public address that Vast or RunPod maps our port to, unless `advertise` is set."""
     provider = provider_here(environment)
-    outside = public_address(environment, settings.listen.port)
-    if settings.advertise or provider is None or outside is None:
+    public = public_address(environment, settings.listen.port)
+    if settings.advertise or provider is None or public is None:
         return settings
     origins = {**settings.origins, "advertise": f"environment {provider.address}"}
-    return replace(settings, advertise=(outside,), origins=origins)
+    return replace(settings, advertise=(public,), origins=origins)
 
 
-def _require(given: Set[str]) -> None:
+def _require(set_keys: Set[str]) -> None:
     """Raise `ConfigError` if required keys are missing when there is no file."""
-    missing = [variables_of(key)[0] for key in _REQUIRED if key not in given]
+    missing = [variables_of(key)[0] for key in _REQUIRED if key not in set_keys]
     if missing:
         raise ConfigError(
             "there is no file node.yaml: write it, or name the right one with --config FILE; "
@@ -206,29 +208,31 @@ def _require(given: Set[str]) -> None:
 
 
 def _load_node(
-    path: Path, document: "Document", said: Mapping[str, Any], from_env: Mapping[str, FromEnvironment]
+    path: Path, document: "Document", from_flags: Mapping[str, Any], from_env: Mapping[str, FromEnvironment]
 ) -> PeerConfig:
     from ringgossip.config.yaml_nodes import Problem, refusal
 
-    given = {} if document.value is None else document.value
-    if not isinstance(given, dict):
+    from_file = {} if document.value is None else document.value
+    if not isinstance(from_file, dict):
         raise ConfigError(f"{path}:1:1: must be keys and values, for example `node: gpu-1`")
     # Treat a key with an empty value as unset, unless null is a meaningful value for it.
     nullable = {name for each in top_keys().values() if each.default is None for name in each.names}
-    given = {key: value for key, value in given.items() if value is not None or key in nullable}
-    merged = {**given, **said}
+    from_file = {key: value for key, value in from_file.items() if value is not None or key in nullable}
+    merged = {**from_file, **from_flags}
     translated, notices = _consolidation(path, document, merged, from_env)
-    outside = dict.fromkeys(said, "the command line")
+    override_origins = dict.fromkeys(from_flags, "the command line")
     for key, found in from_env.items():
         if merged.keys().isdisjoint(top_keys()[key].names) and (value := found.value) is not None:
             merged[key] = value
-            outside[key] = f"environment {found.variable}"
-    settings, mistakes = _build(path, {"credentials": path.absolute().parent} | merged, outside.keys())
+            override_origins[key] = f"environment {found.variable}"
+    settings, mistakes = _build(
+        path, {"credentials": path.absolute().parent} | merged, override_origins.keys()
+    )
     problems, elsewhere = list(document.problems), []
     for mistake in mistakes:
         where, text = mistake.path, mistake.text
-        if where and where[0] in outside:
-            elsewhere.append(f"{outside[str(where[0])]}: {mistake}")
+        if where and where[0] in override_origins:
+            elsewhere.append(f"{override_origins[str(where[0])]}: {mistake}")
             continue
         if len(where) == 1 and text == IS_MISSING:
             text += f"; write it here or set {variables_of(str(where[0]))[0]}"
@@ -236,16 +240,16 @@ def _load_node(
         problems.append(Problem(place or document.place_of(where), dotted(where), text))
     if settings is None or problems:
         raise ConfigError("\n".join([*str(refusal(str(path), problems)).splitlines(), *elsewhere]))
-    origins = _origins(path, document, outside, given) | translated
+    origins = _origins(path, document, override_origins, from_file) | translated
     return replace(settings, origins=origins, notices=(*notices, *empty_matches(merged)))
 
 
 def _build(
-    path: Path, values: Mapping[str, Any], outside: Set[str]
+    path: Path, values: Mapping[str, Any], override_keys: Set[str]
 ) -> tuple[PeerConfig | None, list[Mistake]]:
-    """Return the configuration, or its mistakes. The keys in `outside` are not from the file."""
+    """Return the configuration, or its mistakes. The keys in `override_keys` are not from the file."""
     values = dict(values)
-    for key in outside:
+    for key in override_keys:
         # Their relative paths start at the working directory. The second reading below reports mistakes.
         with suppress(ValueError):
             values[key] = top_keys()[key].type.parse(values[key])
@@ -267,20 +271,20 @@ def _consolidation(
         return {}, []
     del merged["consolidation"]
     node, role = (
-        str(merged.get(key, from_env[key].text if key in from_env else usual))
-        for key, usual in (("node", ""), ("role", "selfplay"))
+        str(merged.get(key, from_env[key].text if key in from_env else default))
+        for key, default in (("node", ""), ("role", "selfplay"))
     )
     rules = read_consolidation(path, document, HostRules(name=node, role=role, their_role=role))
     collect = merged.get("collect", {})
     if not isinstance(collect, dict):
         collect = {"enabled": collect}
     # A `collect:` block is enabled by default.
-    said = {"enabled": True, **collect} if "collect" in merged else {}
-    settings = [each for each in collecting_rules(rules, node) if each.key.partition(".")[2] not in said]
-    if settings or said:
-        merged["collect"] = {each.key.partition(".")[2]: each.value for each in settings} | said
+    explicit = {"enabled": True, **collect} if "collect" in merged else {}
+    settings = [each for each in collecting_rules(rules, node) if each.key.partition(".")[2] not in explicit]
+    if settings or explicit:
+        merged["collect"] = {each.key.partition(".")[2]: each.value for each in settings} | explicit
     notices = [f"{path.name}: {notice}" for notice in rules.notices]
-    if rules.collect and not said and not rules.collects(node) and node not in rules.collect_excluded:
+    if rules.collect and not explicit and not rules.collects(node) and node not in rules.collect_excluded:
         notices.append(
             f"{path.name}: line {rules.lines['collect']}: consolidation.enabled: nodes of the role {role} do "
             "not collect games by it: write `collect: true` to collect on this node"
@@ -290,19 +294,21 @@ def _consolidation(
 
 def host_config(path: Path, document: "Document", node: str) -> PeerConfig:
     """Return one host's configuration from a parsed hosts file, with placeholders for its folders."""
-    said = {"node": node, "data": "/", "credentials": "/", "cluster": "cluster"}
-    return _load_hosts(path, document, said, {})
+    from_flags = {"node": node, "data": "/", "credentials": "/", "cluster": "cluster"}
+    return _load_hosts(path, document, from_flags, {})
 
 
 def _load_hosts(
-    path: Path, document: "Document", said: Mapping[str, Any], from_env: Mapping[str, FromEnvironment]
+    path: Path, document: "Document", from_flags: Mapping[str, Any], from_env: Mapping[str, FromEnvironment]
 ) -> PeerConfig:
     """Return the configuration of one host of a `distributed_hosts.yaml`."""
     from ringgossip.config.hosts_file import read_hosts_file, rules_for
 
-    outside = dict(said) | {key: found.value for key, found in from_env.items() if key not in said}
+    overrides = dict(from_flags) | {
+        key: found.value for key, found in from_env.items() if key not in from_flags
+    }
     for key, word in (("node", "NAME"), ("data", "DIR"), ("credentials", "DIR")):
-        if key not in outside:
+        if key not in overrides:
             raise ConfigError(
                 f"{path}: this file describes a cluster, so also pass --{key} {word} "
                 f"(or set {variables_of(key)[0]})"
@@ -318,7 +324,7 @@ def _load_hosts(
             merged[top] = value
         origins[key] = origin
 
-    found = rules_for(read_hosts_file(path, document), str(outside["node"]))
+    found = rules_for(read_hosts_file(path, document), str(overrides["node"]))
     for setting in found.settings:
         if setting.line is None:
             put(setting.key, setting.value, setting.why)
@@ -327,7 +333,7 @@ def _load_hosts(
     for setting in found.settings:
         if setting.line is not None:
             put(setting.key, setting.value, f"{path.name}:{setting.line}")
-    for key, value in said.items():
+    for key, value in from_flags.items():
         put(key, value, "the command line")
     if "cluster" not in merged:
         from ringgossip.identity.credentials import Credentials
@@ -337,7 +343,7 @@ def _load_hosts(
             Credentials.load(Path(merged["credentials"]).expanduser(), extendable=True).cluster,
             "the certificate",
         )
-    settings, mistakes = _build(path, merged, outside.keys())
+    settings, mistakes = _build(path, merged, overrides.keys())
     if settings is None:
         sources = [origins.get(dotted(each.path[:1]), path.name) for each in mistakes]
         raise ConfigError(
@@ -360,17 +366,19 @@ def _load_hosts(
 
 
 def _origins(
-    path: Path, document: "Document", outside: Mapping[str, str], given: Mapping[str, Any]
+    path: Path, document: "Document", override_origins: Mapping[str, str], from_file: Mapping[str, Any]
 ) -> dict[str, str]:
-    """Return the source of every dotted key. `outside` has those of the keys that are not from the file."""
+    """Return the source of every dotted key. `override_origins` has those that are not from the file."""
     origins: dict[str, str] = {}
     for top, *inner in leaves(PeerConfig):
-        name = next((name for name in top.names if name in given), None)
+        name = next((name for name in top.names if name in from_file), None)
         here: KeyPath = (name or "", *(each.name for each in inner))
         if here[-1] == "enabled" and here[:-1] in document.keys and here not in document.keys:
             here = here[:-1]  # The file uses a short form, such as `collect: true`.
         in_file = f"{path.name}:{document.keys[here].line}" if here in document.keys else "default"
-        origins[".".join(each.attribute for each in (top, *inner))] = outside.get(top.attribute, in_file)
+        origins[".".join(each.attribute for each in (top, *inner))] = override_origins.get(
+            top.attribute, in_file
+        )
     return origins
 
 

@@ -57,7 +57,7 @@ async def test_thinner_save_under_the_same_name_needs_the_user(run: Run) -> None
 
 
 @pytest.mark.parametrize("stump", [bytes(1000), pickle.dumps([b"w" * 1000])[:500]], ids=["zeros", "pickle"])
-def test_stump_replaces_nothing_until_the_user_publishes_it(tmp_path, stump):
+def test_truncated_checkpoint_replaces_nothing_until_the_user_publishes_it(tmp_path, stump):
     @on_peers()
     async def story(run: Run) -> None:
         await run.save("model", "step-1")
@@ -265,7 +265,7 @@ async def test_restored_node_and_newcomer_pass_once_a_model_is_saved(start: Star
 
 
 @on(a=MIRROR, b={})
-async def test_gate_refuses_the_trainers_own_stump(start: Start, a, b) -> None:
+async def test_wait_fails_for_own_truncated_checkpoint(start: Start, a, b) -> None:
     await save(a, "models/last", text="good")
     (last := a.work / "models/last").write_bytes(bytes(100))
     with pytest.raises(OperationFailed, match="wait models last --delivered"):
