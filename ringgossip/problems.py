@@ -18,7 +18,7 @@ DEGRADED: Final = "degraded"
 UNHEALTHY: Final = "unhealthy"
 
 # Code -> severity. Causes come before their symptoms, because the first problem is the peer's summary.
-# Codes are released: add one, with its row in docs/problems.md, but never rename one.
+# Codes are released: add one, with its row in docs/reference/problem-codes.md, but never rename one.
 # A token has only the first machine's address, but any member admits its holder.
 THROUGH_ANOTHER_MEMBER: Final = (
     "if another member runs, start this peer with RINGGOSSIP_SEEDS=ITS_HOST:7946 in front of the same command"

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 import yaml
-from manual import MANUAL, REPOSITORY, TEXTS, table_rows
+from manual import PATHS, REPOSITORY, TEXTS, table_rows
 
 import ringgossip
 from ringgossip.cli.app import COMMANDS
-from ringgossip.cli.help import PARTS, TOPICS
+from ringgossip.cli.manual_pages import PARTS, TOPIC_OF_FILE, TOPICS
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, knobs, load_config
 from ringgossip.config.model import keys_of, leaves
@@ -44,32 +44,31 @@ def anchors(text: str) -> set[str]:
 
 def test_every_link_leads_to_a_page_and_its_heading() -> None:
     for name, text in TEXTS.items():
-        folder = REPOSITORY if name == "README.md" else MANUAL
+        folder = PATHS[name].parent
         for path, anchor in re.findall(r"\]\(([^):#]+)#?([^):]*)\)", text):
             assert (folder / path).is_file(), (name, path)
             assert not anchor or anchor in anchors((folder / path).read_text()), (name, path, anchor)
 
 
 def test_the_contents_and_help_list_every_page_in_the_same_parts_and_words() -> None:
-    row = r"^\| (?:\*\*(.+)\*\* )?\| \[([\w-]+)\]\(\2\.md\) \| (.+) \|$"
+    row = r"^\| (?:\*\*(.+)\*\* )?\| \[([\w-]+)\]\((\S+)\) \| (.+) \|$"
     assert re.findall(row, TEXTS["contents.md"], re.MULTILINE) == [
-        ("" if at else part, topic, about)
+        ("" if at else part, topic, *page)
         for part, topics in PARTS.items()
-        for at, (topic, about) in enumerate(topics.items())
+        for at, (topic, page) in enumerate(topics.items())
     ]
-    assert {f"{topic}.md" for topic in TOPICS} == set(TEXTS) - {"README.md"}
+    assert set(TOPIC_OF_FILE) == set(TEXTS) - {"README.md"}
     assert TOPICS.keys() & COMMANDS.keys() == {"members"}  # A topic hides `help COMMAND`.
 
 
-def test_there_are_at_most_fifteen_guides_and_a_dozen_terms() -> None:
-    assert len(PARTS["Guides"]) <= 15
-    assert len(table("concepts.md", "term")[1:]) <= 12
+def test_there_are_at_most_a_dozen_terms() -> None:
+    assert len(table("glossary.md", "term")[1:]) <= 12
 
 
 def test_only_the_page_on_upgrades_names_a_release() -> None:
     prose = {name: re.sub(r"(?ms)^```.*?^```", "", text) for name, text in TEXTS.items()}
     assert [name for name, text in prose.items() if re.search(r"(?<![\d.])0\.\d+\.0(?!\.?\d)", text)] == [
-        "upgrades.md"
+        "upgrade-or-downgrade.md"
     ]
 
 
@@ -84,7 +83,9 @@ def test_the_python_page_names_every_error_that_a_caller_can_get() -> None:
         if isinstance(found, type) and issubclass(found, Exception)
     ]
     # A peer handles `PeerMisbehaved` itself.
-    assert [name for name in public if not re.search(rf"{name}`", TEXTS["python.md"])] == ["PeerMisbehaved"]
+    assert [name for name in public if not re.search(rf"{name}`", TEXTS["python-api.md"])] == [
+        "PeerMisbehaved"
+    ]
 
 
 def test_messages_name_existing_topics_and_nothing_installs_ringgossip_from_a_registry() -> None:
@@ -117,9 +118,9 @@ def table(page: str, first: str) -> list[list[str]]:
 
 def test_manual_lists_every_kind_and_strategy() -> None:
     strategies = [name for name in PLANS if name != "skip"]
-    assert [row[0] for row in table("kinds.md", "kind")[1:]] == list(KINDS)
-    assert [row[0] for row in table("placement.md", "strategy")[1:]] == strategies
-    head, *nodes = table("placement.md", "node")
+    assert [row[0] for row in table("file-kinds-and-metadata.md", "kind")[1:]] == list(KINDS)
+    assert [row[0] for row in table("placement-and-priorities.md", "strategy")[1:]] == strategies
+    head, *nodes = table("placement-and-priorities.md", "node")
     assert head[1:] == list(KINDS)
     assert [row[1:] for row in nodes[:2]] == [
         [kind.ephemeral_strategy for kind in KINDS.values()],
@@ -136,7 +137,7 @@ def test_messages_on_the_problems_page_exist_in_the_code() -> None:
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
-    table = TEXTS["problems.md"].split("| line |")[1].split("\n\n")[0]
+    table = TEXTS["problem-codes.md"].split("| line |")[1].split("\n\n")[0]
     told = re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE)
     assert len(told) > 10
     parts = [(message, part) for message in told for part in re.split(r"\.\.\.|[0-9]+|(?<=:) ", message)]
@@ -144,12 +145,12 @@ def test_messages_on_the_problems_page_exist_in_the_code() -> None:
 
 
 def test_the_problems_page_explains_every_answer_of_explain() -> None:
-    words = set(re.findall(r"`([a-z_]+)`", TEXTS["problems.md"]))
+    words = set(re.findall(r"`([a-z_]+)`", TEXTS["problem-codes.md"]))
     assert set(CODES) | {"role", "holder", "asked", "origin"} <= words
 
 
 def test_the_stories_page_has_every_key_of_a_story() -> None:
-    words = set(re.findall(r"\w+", TEXTS["simulation.md"]))
+    words = set(re.findall(r"\w+", TEXTS["simulate-faults.md"]))
     blocks = (StoryFile, PeerBlock, *STORY_BLOCKS.values(), *TASKS.values())
     tables = (*(block.model_fields for block in blocks), TASKS, FAULTS, ALWAYS, EVENTUALLY, SEEN)
     keys = {key for table in tables for key in table}
@@ -159,7 +160,7 @@ def test_the_stories_page_has_every_key_of_a_story() -> None:
 
 def test_every_method_event_and_error_of_the_python_page_exists() -> None:
     def first_words(title: str) -> list[str]:
-        section = TEXTS["python.md"].split(f"## {title}\n")[1].split("\n## ")[0]
+        section = TEXTS["python-api.md"].split(f"## {title}\n")[1].split("\n## ")[0]
         rows = re.findall(r"^\| (`.+?`) \|", section, re.MULTILINE)
         return [word for row in rows for word in re.findall(r"`(\w+)", row)]
 

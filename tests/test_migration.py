@@ -45,7 +45,7 @@ def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> 
         (service / "models/best.pth").write_bytes(weights)
         (service / "models/best.pth.sha256").write_text(hashlib.sha256(weights).hexdigest())
     try:
-        for block in PAGES["facade.md"]:
+        for block in PAGES["migrate-from-the-sync-daemon.md"]:
             if block.marks.get("checked by") != "tests/test_migration.py":
                 continue
             where, _, text = block.text.partition("\n")
@@ -107,8 +107,12 @@ def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Pa
             database.execute(f"CREATE TABLE games AS SELECT '{name}' AS game_id")
     (trainer / "games/fetched").mkdir(parents=True)
     (trainer / "games/fetched/job.db").write_bytes((player / "selfplay/job/games.db").read_bytes())
-    [script] = [block for block in PAGES["facade.md"] if block.marks.get("file") == "move-host.sh"]
-    [loop] = [block for block in PAGES["facade.md"] if "for all hosts" in block.text]
+    [script] = [
+        block
+        for block in PAGES["migrate-from-the-sync-daemon.md"]
+        if block.marks.get("file") == "move-host.sh"
+    ]
+    [loop] = [block for block in PAGES["migrate-from-the-sync-daemon.md"] if "for all hosts" in block.text]
     machines.write("laptop", "distributed_hosts.yaml", yaml.safe_dump({"hosts": hosts}, sort_keys=False))
     machines.write("laptop", "move-host.sh", script.text.replace("/run/systemd/system", "no-systemd"))
     machines.run("laptop", ["ringgossip", "init", "authority", "--cluster", "ringrift"], loop.place)

@@ -13,7 +13,12 @@ PACKAGE = Path(ringgossip.__file__).parent
 
 
 def test_manual_lists_each_code_once_with_its_severity() -> None:
-    table = (PACKAGE / "docs" / "problems.md").read_text().split("| code | severity |")[1].split("\n\n")[0]
+    table = (
+        (PACKAGE / "docs" / "reference/problem-codes.md")
+        .read_text()
+        .split("| code | severity |")[1]
+        .split("\n\n")[0]
+    )
     assert sorted(re.findall(r"^\| `(\w+)` \| (\w+) \|", table, re.MULTILINE)) == sorted(CODES.items())
 
 

@@ -36,7 +36,7 @@ from ringgossip.config import load_config
 from ringgossip.simulation.stories.schema import read_story
 from tests.manual_machines import DATA, PAGES, Machines, make_games
 
-SIMULATING = ("simulation.md",)  # pages whose examples run whole stories
+SIMULATING = ("simulate-faults.md",)  # pages whose examples run whole stories
 MARKS = {"on", "file", "needs", "output", "checked by", "walk", "first", "sample"}
 
 
@@ -102,7 +102,9 @@ def test_one_line_of_the_readme_installs_and_runs(command: str) -> None:
 
 
 def test_the_page_on_starting_has_the_commands_that_the_readme_runs() -> None:
-    peers = [block for block in PAGES["starting.md"] if "in the background" in block.marks.get("walk", "")]
+    peers = [
+        block for block in PAGES["start-a-cluster.md"] if "in the background" in block.marks.get("walk", "")
+    ]
     assert [block.text for block in peers[:2]] == [
         block.text for block in PAGES["README.md"] if "in the background" in block.marks.get("on", "")
     ]
@@ -111,7 +113,7 @@ def test_the_page_on_starting_has_the_commands_that_the_readme_runs() -> None:
 def test_the_python_page_runs_the_embedded_peer_of_the_readme() -> None:
     # It needs a third machine, which that page sets up.
     [embedded] = [block.text for block in PAGES["README.md"] if block.language == "python"]
-    assert embedded in [block.text for block in PAGES["python.md"] if "on" in block.marks]
+    assert embedded in [block.text for block in PAGES["python-api.md"] if "on" in block.marks]
 
 
 # --- the machines ------------------------------------------------------------------
@@ -197,7 +199,7 @@ def test_the_readme_can_be_followed_between_two_network_namespaces(tmp_path: Pat
 
 @pytest.mark.slow
 def test_enrolled_machine_of_the_guide_gets_the_model(cluster: Machines) -> None:
-    follow(cluster, "members.md")
+    follow(cluster, "add-and-remove-machines.md")
     written, delivered = (cluster.here(name) / "checkpoints/model.pth" for name in ("A", "gpu-1"))
     until(delivered.exists, "the model on gpu-1")
     assert delivered.read_bytes() == written.read_bytes()
@@ -219,7 +221,7 @@ def test_every_node_yaml_is_valid_on_the_first_machine(cluster: Machines, tmp_pa
     [
         pytest.param(name, marks=[pytest.mark.slow] if name in SIMULATING else [])
         for name in PAGES
-        if name not in ("README.md", "members.md")
+        if name not in ("README.md", "add-and-remove-machines.md")
     ],
 )
 def test_a_page_of_the_manual_can_be_followed(cluster: Machines, page: str) -> None:

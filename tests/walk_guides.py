@@ -1,6 +1,6 @@
 """Follow guides as an ordinary user on a new cluster each, and record what their commands print.
 
-    python tests/walk_guides.py [--write] [--venv DIR] starting.md sharing.md ...
+    python tests/walk_guides.py [--write] [--venv DIR] start-a-cluster.md share-and-deliver-folders.md ...
 
 Run it as root after you change a guide or a message. A page takes about a minute, so pytest runs only the
 blocks marked `on` (see `test_readme.py`). This runs those too, after the README's two commands,
@@ -30,16 +30,16 @@ from ringgossip._base.compat import in_process_group
 
 sys.path.insert(0, str(Path(__file__).parent / "helpers"))
 
-from manual import MANUAL, PLAYER, REPOSITORY, TEXTS, Block, blocks_of
+from manual import PATHS, PLAYER, TEXTS, Block, blocks_of
 from netns import Lan, run
 from waiting import until
 
 MACHINES = ("A", "B", "C", "gpu-1", "gpu-2", "spot", "trainer", "laptop")
 OWN_CLUSTER = (
     "README.md",
-    "starting.md",
-    "rsync.md",
-    "simulation.md",
+    "start-a-cluster.md",
+    "replace-rsync.md",
+    "simulate-faults.md",
 )  # These start A and B themselves.
 USER = 4242
 ENTER = f"""
@@ -170,7 +170,7 @@ def main() -> None:
     parser.add_argument("--venv", type=Path, default=Path(sys.prefix), help="where ringgossip is installed")
     options = parser.parse_args()
     for name in options.pages:
-        page = (REPOSITORY if name == "README.md" else MANUAL) / name
+        page = PATHS[name]
         with (
             tempfile.TemporaryDirectory() as folder,
             closing(Lan(*MACHINES)) as lan,

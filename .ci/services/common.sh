@@ -31,7 +31,7 @@ guide() {  # guide PAGE TEXT: print the manual's first code block that contains 
         /^```/ { if (is_code && index(block, text)) { found = 1; exit }; is_code = !is_code; block = ""; next }
         { block = block $0 "\n" }
         END { printf "%s", found ? block : "echo the manual has no such block; false"; exit !found }
-    ' "$clone/ringgossip/docs/$1.md"
+    ' "$clone/ringgossip/docs/guides/$1.md"
 }
 
 network() {  # network NAME NUMBER: a namespace with the address 10.77.0.NUMBER

@@ -1,4 +1,4 @@
-# "Run a player in a container" of docs/operation.md, with `docker run` and with Compose.
+# "Run a player in a container" of docs/guides/monitor-and-run-as-a-service.md, with `docker run` and with Compose.
 # shellcheck shell=bash source-path=SCRIPTDIR source=common.sh
 source /kit/common.sh
 
@@ -13,11 +13,11 @@ docker import -c 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' /slim.tar python:3
 await_service docker run --rm python:3.12-slim true
 
 trainer
-at A "ringgossip token -o join.token; $(guide operation 'export docker')"
+at A "ringgossip token -o join.token; $(guide monitor-and-run-as-a-service 'export docker')"
 cd /disk/A
 
 claim "the guide builds and starts the image, which gets the model"
-HOME=/home/you bash -ec "$(guide operation 'docker build')" >/disk/build.log 2>&1
+HOME=/home/you bash -ec "$(guide monitor-and-run-as-a-service 'docker build')" >/disk/build.log 2>&1
 container=$(docker ps -q)
 await docker exec "$container" test -s /work/checkpoints/policy.pth
 await docker exec "$container" ringgossip status
@@ -32,8 +32,8 @@ await at A 'python /kit/selfplay.py --check run'
 
 claim "under Compose, a program works in /work, and its last game arrives"
 cp /kit/selfplay.py .
-guide operation working_dir: >compose.override.yaml
-bash -ec "$(guide operation 'docker compose up')"
+guide monitor-and-run-as-a-service working_dir: >compose.override.yaml
+bash -ec "$(guide monitor-and-run-as-a-service 'docker compose up')"
 await at A 'ls games/*/selfplay.db'
 docker compose down
 await at A 'python /kit/selfplay.py --check selfplay'

@@ -1,4 +1,4 @@
-# The job script of docs/renting.md, under a Slurm with one node.
+# The job script of docs/guides/use-rented-machines.md, under a Slurm with one node.
 # shellcheck shell=bash source-path=SCRIPTDIR source=common.sh
 source /kit/common.sh
 
@@ -34,7 +34,7 @@ trainer
 at A 'ringgossip token --names "spot-*" --reads models --ephemeral -o spot.token; ringgossip export vast -o onstart.sh'
 cd /home/you
 install -o you -m 600 /disk/A/{spot.token,onstart.sh} /kit/selfplay.py .
-guide renting '#SBATCH' >job.sh
+guide use-rented-machines '#SBATCH' >job.sh
 sed 's/selfplay.py/& limited/' job.sh >limited.sh
 
 claim "two jobs on one node get the model, and send games"

@@ -1,4 +1,4 @@
-# "Run a peer as a service" of docs/operation.md, on a trainer A and a player B that boot with systemd.
+# "Run a peer as a service" of docs/guides/monitor-and-run-as-a-service.md, on a trainer A and a player B that boot with systemd.
 # shellcheck shell=bash source-path=SCRIPTDIR source=common.sh
 source /kit/common.sh
 
@@ -47,8 +47,8 @@ show_logs() {
 install_service() {  # install_service NAME COMMAND
     on "$1" "nohup $2 >peer.log 2>&1 &"
     await on "$1" 'cat peer.log; grep ready: peer.log'
-    on "$1" "$(guide operation 'export systemd'); ringgossip stop"
-    on "$1" "$(guide operation 'enable --now ringgossip
+    on "$1" "$(guide monitor-and-run-as-a-service 'export systemd'); ringgossip stop"
+    on "$1" "$(guide monitor-and-run-as-a-service 'enable --now ringgossip
 ')"
 }
 
@@ -94,7 +94,7 @@ player C 3 /disk/A/home/join.token
 player D 4 /disk/A/home/join.token
 player E 5 /disk/A/home/join.token
 for name in C D E; do await test -e "/disk/$name/checkpoints/policy.pth"; done
-guide operation After=ringgossip.service | on B 'sudo tee /etc/systemd/system/selfplay.service >/dev/null'
+guide monitor-and-run-as-a-service After=ringgossip.service | on B 'sudo tee /etc/systemd/system/selfplay.service >/dev/null'
 on B 'sudo systemctl enable --now selfplay'
 await on A 'ls games/*/selfplay.db'
 await has_backups 2

@@ -113,7 +113,7 @@ def load(tmp_path: Path, block: str) -> PeerConfig:
 
 
 def test_block_of_the_manual_is_valid(tmp_path: Path) -> None:
-    page = files("ringgossip").joinpath("docs/bucket.md").read_text(encoding="utf-8")
+    page = files("ringgossip").joinpath("docs/guides/back-up-to-a-bucket.md").read_text(encoding="utf-8")
     bucket = load(tmp_path, page.split("```yaml\n")[1].partition("```")[0]).bucket
     assert bucket is not None and (bucket.kinds, bucket.write, bucket.prune) == (
         ("games", "models"),

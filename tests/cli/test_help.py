@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from ringgossip.cli import main
-from ringgossip.cli.help import ALIASES, PARTS, TOPICS
+from ringgossip.cli.manual_pages import ALIASES, PARTS, TOPICS
 
 Captured = pytest.CaptureFixture[str]
 
@@ -40,7 +40,7 @@ def test_a_page_is_plain_text_in_a_pipe(topic: str, capsys: Captured) -> None:
     assert main(["help", topic]) == 0
     said = capsys.readouterr().out
     assert said.startswith("# ") and "<!--" not in said and "\x1b" not in said
-    assert not re.search(r"\]\([\w-]+\.md", said), "a link that nobody can follow here"
+    assert not re.search(r"\]\([\w./-]+\.md", said), "a link that nobody can follow here"
 
 
 def test_unknown_topic_gets_a_suggestion(capsys: Captured) -> None:

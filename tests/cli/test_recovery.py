@@ -25,7 +25,7 @@ from ringgossip.identity.tokens import make_token
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import Ledger, read_entries
 
-LINES = "".join(blocks("recovery.md", "bash")).splitlines()
+LINES = "".join(blocks("back-up-keys-and-recover.md", "bash")).splitlines()
 [BACK_UP], [UNPACK], [RESTORE, START], [MOVE] = (
     [line for line in LINES if words in line]
     for words in ("tar czf", "tar xzf", "ringgossip start", "--move")

@@ -140,7 +140,7 @@ def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_pa
 
 
 def test_the_manual_rates_models_from_the_matches_of_two_workers(cluster: Cluster, tmp_path: Path) -> None:
-    settings = blocks("databases.md", "yaml")[-1]
+    settings = blocks("share-live-databases.md", "yaml")[-1]
     rater = cluster.node("rater", **yaml.safe_load(settings)).start()
     # Both workers use the id 1, and one also plays on another board.
     rows = {

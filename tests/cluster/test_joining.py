@@ -110,7 +110,9 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
         KeptGames(cluster.authority, token["name"], MAX_GENERATION, stolen.name).prepare(hub.client)
         command("revoke", cluster.authority, token["name"], "--data", hub.data)
         assert hub.client.gc(force=True)["removed"]
-    [script] = [text for text in blocks("members.md", "bash") if "--keep-games-except" in text]
+    [script] = [
+        text for text in blocks("add-and-remove-machines.md", "bash") if "--keep-games-except" in text
+    ]
     script = script.replace("spot-k3v7oxq2mdya", stolen.name)
     script = script.replace("revoke ", f"revoke {cluster.authority} --data {hub.data} ")
     program = f'ringgossip() {{ "$0" -m ringgossip "$@"; }}\n{script}'

@@ -175,7 +175,9 @@ def test_the_weights_of_a_trainer_that_takes_over_are_newer(pair: tuple[Node, No
 
 def test_the_program_of_the_manual_does_what_it_says(pair: tuple[Node, Node]) -> None:
     [program] = [
-        text for text in re.findall(r"```python\n(.*?)```", TEXTS["python.md"], re.DOTALL) if "save(" in text
+        text
+        for text in re.findall(r"```python\n(.*?)```", TEXTS["python-api.md"], re.DOTALL)
+        if "save(" in text
     ]
     environment = os.environ | {"RINGGOSSIP_DATA": str(pair[0].data)}
     run = subprocess.run(

@@ -16,7 +16,7 @@ from waiting import until
 
 from ringgossip.examples import tictactoe
 
-PAGE = TEXTS["recipes.md"].split("## Run a self-play loop")[1]
+PAGE = TEXTS["example-programs.md"].split("## Run a self-play loop")[1]
 RULES = dict(re.findall(r"<!-- file: (\S+)\.yaml -->\n```yaml\n(.*?)```", PAGE, re.DOTALL))
 STARTED = {"gpu-1": "play", "gpu-2": "play", "trainer": "train"}
 

@@ -10,7 +10,9 @@ from manual import TEXTS
 from releases import NEWEST, VARIABLES
 from waiting import until
 
-[RULES] = re.findall(r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["renting.md"], re.DOTALL)
+[RULES] = re.findall(
+    r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["use-rented-machines.md"], re.DOTALL
+)
 
 
 def held(node: Node) -> set[str]:

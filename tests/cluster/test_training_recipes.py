@@ -24,7 +24,8 @@ torch = pytest.importorskip("torch")
 
 EXAMPLES = files("ringgossip.examples")
 PROGRAMS = {
-    name: text for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", TEXTS["recipes.md"], re.DOTALL)
+    name: text
+    for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", TEXTS["example-programs.md"], re.DOTALL)
 }
 
 

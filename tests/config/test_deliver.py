@@ -15,7 +15,7 @@ def load(tmp_path: Path, text: str) -> PeerConfig:
 
 
 def test_examples_of_the_manual(tmp_path: Path) -> None:
-    pages = TEXTS["sharing.md"].split("## Deliver files")[1] + TEXTS["rules.md"]
+    pages = TEXTS["share-and-deliver-folders.md"].split("## Deliver files")[1] + TEXTS["folder-rules.md"]
     blocks = [part.split("```")[0] for part in pages.split("```yaml\n")[1:]]
     config, *others = (load(tmp_path, block) for block in blocks)
     [models] = config.deliver
@@ -32,7 +32,7 @@ def test_games_are_delivered_as_links_and_a_pattern_reaches_into_subfolders(tmp_
 
 
 def test_pipeline_recipes_are_valid_and_players_get_no_candidates(tmp_path: Path) -> None:
-    blocks = [part.split("```")[0] for part in TEXTS["pipelines.md"].split("```yaml\n")[1:]]
+    blocks = [part.split("```")[0] for part in TEXTS["run-unchanged-programs.md"].split("```yaml\n")[1:]]
     _, gatekeeper, player, *_ = [load(tmp_path, block) for block in blocks]
     [inbox], [accepted] = gatekeeper.deliver, player.deliver
     assert inbox.once and inbox.matches("models", "modelstobetested/net-1/")
@@ -42,7 +42,7 @@ def test_pipeline_recipes_are_valid_and_players_get_no_candidates(tmp_path: Path
 
 
 def test_manual_example_of_a_subset_is_valid(tmp_path: Path) -> None:
-    block = TEXTS["placement.md"].split("```yaml\nwant:")[1].split("```")[0]
+    block = TEXTS["placement-and-priorities.md"].split("```yaml\nwant:")[1].split("```")[0]
     config = load(tmp_path, f"want:{block}")
     assert config.want == ("npz",) and [one.match for one in config.want_filters] == ["*", "hex8_*"]
 

@@ -6,10 +6,8 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[2]
 MANUAL = REPOSITORY / "ringgossip" / "docs"
-TEXTS = {
-    path.name: path.read_text(encoding="utf-8")
-    for path in (REPOSITORY / "README.md", *sorted(MANUAL.glob("*.md")))
-}
+PATHS = {path.name: path for path in (REPOSITORY / "README.md", *sorted(MANUAL.rglob("*.md")))}
+TEXTS = {name: path.read_text(encoding="utf-8") for name, path in PATHS.items()}
 PLAYER = "node-k3v7oxq2mdya"  # what the manual calls the node on B
 DATA_FOLDER = "~/.local/share/ringgossip"  # how the guides write the data folder
 

@@ -75,7 +75,7 @@ async def test_outranked_version_leaves_a_reader_and_its_undo_copy_stays_in_the_
 
 
 def rule_of_the_guide():
-    guide = (Path(ringgossip.__file__).parent / "docs/retention.md").read_text()
+    guide = (Path(ringgossip.__file__).parent / "docs/guides/roll-back-and-free-space.md").read_text()
     return yaml.safe_load(re.search(r"## A trainer that is often replaced.*?```yaml(.*?)```", guide, re.S)[1])
 
 

@@ -77,7 +77,9 @@ async def test_every_page_answers_and_has_its_row_in_the_manual(config: Make) ->
         # Use HEAD, because the live feed streams.
         codes = [(await fetch(address, page, method="HEAD"))[0] for page in pages]
         assert codes == [200] * len(pages)
-    manual = (Path(ringgossip.__file__).parent / "docs" / "operation.md").read_text()
+    manual = (
+        Path(ringgossip.__file__).parent / "docs" / "guides/monitor-and-run-as-a-service.md"
+    ).read_text()
     assert re.findall(r"^\| `(/[\w/]*)` \|", manual, re.MULTILINE) == pages
 
 

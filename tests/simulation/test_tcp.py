@@ -121,7 +121,7 @@ def count(world: World) -> int:
     return connections.count
 
 
-# Measured with the kernel's TCP between network namespaces; docs/measurements.md has the method.
+# Measured with the kernel's TCP between network namespaces; docs/internals/measurements.md has the method.
 @pytest.mark.slow
 @pytest.mark.parametrize("carrier", ["pieces", "fluid"])
 @pytest.mark.parametrize(

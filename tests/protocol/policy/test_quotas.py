@@ -50,7 +50,7 @@ def set_quota(world: World, **quota: int) -> None:
 
 
 def test_manual_shows_the_keys_of_the_model() -> None:
-    text = (Path(ringgossip.__file__).parent / "docs/security.md").read_text()
+    text = (Path(ringgossip.__file__).parent / "docs/reference/security.md").read_text()
     assert "quota: {bytes_per_origin: 200 GB, bytes_per_token: 2 TB}" in text
     assert Quota(bytes_per_origin="200 GB", bytes_per_token="2 TB").bytes_per_token == 2 * 10**12
 

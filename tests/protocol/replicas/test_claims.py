@@ -183,7 +183,9 @@ def test_every_claim_has_a_text():
 
 @pytest.mark.parametrize("claim", list(~Claim.NONE), ids=lambda claim: claim.name)
 def test_claim_stops_every_removal_that_the_manual_does_not_list_for_it(node, claim):
-    [listed] = [row[2] for row in table_rows("lifetimes.md") if row[0] == f"`{public_name(claim)}`"]
+    [listed] = [
+        row[2] for row in table_rows("expiry-eviction-and-drain.md") if row[0] == f"`{public_name(claim)}`"
+    ]
     record = WITH_CLAIM[claim](node)
     obstacles = {cause: node.obstacle(record, cause, within=(record,)) for cause in Cause}
     stopped = {cause for cause, found in obstacles.items() if isinstance(found, Claim) and claim in found}

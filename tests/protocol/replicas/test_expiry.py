@@ -81,7 +81,7 @@ def test_older_version_of_the_same_epoch_lives_as_long_as_the_newest():
 
 
 def test_manual_example_is_a_valid_configuration(tmp_path):
-    example = yaml.safe_load(TEXTS["retention.md"].split("```yaml\n")[1].split("```")[0])
+    example = yaml.safe_load(TEXTS["roll-back-and-free-space.md"].split("```yaml\n")[1].split("```")[0])
     (tmp_path / "node.yaml").write_text(yaml.safe_dump({"cluster": "c", "node": "n", "data": "d"} | example))
     assert rules_of(load_config(tmp_path / "node.yaml", {})).retention == (
         RetentionRule(kind="models", match="best.pth", versions=5),
