@@ -359,9 +359,9 @@ def test_previous_version_stays_readable_when_files_are_overwritten(tmp_path: Pa
         assert bytes(one.read_chunk(records[1].root, 0)) == content(3 * MIB, seed=2)[:MIB]
         assert len(list((tmp_path / "one/published").iterdir())) == 2
         one._holdings.copies.forget_all_previous(0)
-        assert len(list((tmp_path / "one/published").iterdir())) == 1
+        [base_of_next_save] = (tmp_path / "one/published").iterdir()
     with Store.open(tmp_path / "one") as one:
-        assert list((tmp_path / "one/published").iterdir()) == []
+        assert list((tmp_path / "one/published").iterdir()) == [base_of_next_save]
         assert one.restored.holdings == (records[2],)
 
 

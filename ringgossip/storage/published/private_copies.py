@@ -14,7 +14,7 @@ fail: slow receivers then get a later version instead.
 import contextlib
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
@@ -59,7 +59,7 @@ class PrivateCopies:
             if source is None or source.kind is not PlaceKind.USER:
                 continue
             if is_overwritten:
-                self._make(record, source)
+                self._make(record, source, outlasts_restart=True)
             elif not self._space.allows_reserve(source.size):
                 log.warning("the data folder has no room to copy %s: keep it until it is sent", source.path)
             elif (copy := self._make(record, source)) is not None:
@@ -112,9 +112,12 @@ class PrivateCopies:
                 found.append(copy)
         return found
 
-    def _make(self, record: Record, source: Place) -> Place | None:
+    def _make(self, record: Record, source: Place, *, outlasts_restart: bool = False) -> Place | None:
         """Copy a source and register the copy, unless the source changes meanwhile."""
-        path = temporary = self._temporary_path()
+        temporary = self._temporary_path()
+        if outlasts_restart:
+            temporary = temporary.with_stem(f"{source.root.hex()}-{temporary.stem}")
+        path = temporary
         with contextlib.suppress(OSError, StoreError):
             if source.listing is not None:
                 signature = _copy_folder(source, source.listing, path)
@@ -122,10 +125,8 @@ class PrivateCopies:
                 path = temporary.with_suffix(".copy")  # The suffix marks the copy as complete.
                 signature = self._copy_file(source, temporary, path)
             if signature is not None:
-                copy = Place(
-                    PlaceKind.CLONE, path, signature, source.root, source.chunk_size, listing=source.listing
-                )
-                if self._holdings.table.add_copy(record, copy.unverified()):
+                copy = _place_of_copy(source, path, signature)
+                if self._holdings.table.add_copy(record, copy):
                     return copy
         with contextlib.suppress(OSError):
             remove_all(temporary)
@@ -139,6 +140,31 @@ class PrivateCopies:
             if not Signature.of(os.fstat(fd)).same_file(source.signature):
                 return None
         return Signature.of(temporary.rename(path).lstat())
+
+
+def restore_private_copies(holdings: Holdings, places: Collection[Place]) -> None:
+    """At a start, register the copies of those `places` that their program overwrites. Blocks.
+
+    Otherwise the next `torch.save` would destroy its own delta base. A copy has no row in the index; its name
+    begins with its root. It was never synced, so each chunk is hashed before it is used.
+    """
+    by_root = {path.name.partition("-")[0]: path for path in holdings.layout.published.glob("*-*")}
+    indexed = {place.path for place in places if place.kind is PlaceKind.CLONE}
+    for source in (place for place in places if place.kind is PlaceKind.USER and place.records):
+        path = by_root.pop(source.root.hex(), None)
+        if path is None or path in indexed:
+            continue
+        copy = _place_of_copy(source, path, source.signature)
+        with contextlib.suppress(OSError, StoreError):
+            signature, _ = copy.inspect()
+            if signature is not None and signature.size == source.size:
+                copy.signature = signature
+                holdings.table.add_copy(source.records[-1], copy)
+
+
+def _place_of_copy(source: Place, path: Path, signature: Signature) -> Place:
+    place = Place(PlaceKind.CLONE, path, signature, source.root, source.chunk_size, listing=source.listing)
+    return place.unverified()
 
 
 def _copy_folder(source: Place, listing: Listing, path: Path) -> Signature | None:

@@ -33,6 +33,7 @@ from ringgossip.storage.incoming.in_place import redo_updates
 from ringgossip.storage.incoming.naming import point_symlink
 from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.index import manifests, tables
+from ringgossip.storage.published.private_copies import restore_private_copies
 from ringgossip.storage.published.sources import is_given_up
 
 # --- at startup -----------------------------------------------------------------------------------
@@ -146,6 +147,7 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
         row.record for row in lost if row.record not in (holdings.damage.damaged(row.record.key) or ())
     )
     history = _drop_superseded(holdings, rows)
+    restore_private_copies(holdings, by_path.values())
     _open_delta_bases(holdings, by_path.values())
     return history
 

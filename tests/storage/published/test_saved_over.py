@@ -1,11 +1,13 @@
 """A source that its writer overwrites stays readable for slow receivers, from its second version on."""
 
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from checkpoints import write
 from stores import MIB, content, publish, read_all
 
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
 
@@ -49,3 +51,43 @@ def test_folder_is_copied_when_a_large_file_is_replaced(tmp_path: Path, changed:
             published = read_all(store, second)
             (folder / changed).write_bytes(b"the next save begins")
             assert read_all(store, second) == published
+
+
+def save_twice_in_place(tmp_path: Path, name: str):
+    """Return the file, and its second version, of which the closed store has a private copy."""
+    file = tmp_path / "last/weights.bin"
+    file.parent.mkdir()
+    with Store.open(tmp_path / "data") as store:
+        for sequence in 1, 2:
+            file.write_bytes(content(2 * MIB, seed=sequence))
+            record = publish(store, tmp_path / name, name=name, sequence=sequence)
+        store.keep_copies()
+    return file, record
+
+
+@pytest.mark.parametrize("name", ["last/weights.bin", "last/"])
+def test_copy_is_still_the_delta_base_after_a_restart(tmp_path: Path, name: str) -> None:
+    file, _ = save_twice_in_place(tmp_path, name)
+    old = file.read_bytes()[MIB:]
+    with Store.open(tmp_path / "data") as store:
+        file.write_bytes(content(2 * MIB, seed=3))
+        third = publish(store, tmp_path / name, name=name, sequence=3)
+        assert store.find_chunk(hash_bytes(old), third.root, 1, related_only=True) == old
+
+
+@pytest.mark.parametrize("size", [0, 2 * MIB])
+def test_copy_that_a_power_cut_has_damaged_costs_no_version(tmp_path: Path, size: int) -> None:
+    file, second = save_twice_in_place(tmp_path, "last/weights.bin")
+    [copy] = (tmp_path / "data/published").iterdir()
+    copy.write_bytes(bytes(size))
+    with Store.open(tmp_path / "data") as store:
+        with suppress(StoreError):  # A receiver requests that chunk again.
+            assert store.read_chunk(second.root, 0) == file.read_bytes()[:MIB]
+        assert read_all(store, second) == file.read_bytes()
+
+
+def test_copy_of_a_version_that_is_gone_is_deleted_at_the_start(tmp_path: Path) -> None:
+    file, _ = save_twice_in_place(tmp_path, "last/weights.bin")
+    file.unlink()
+    with Store.open(tmp_path / "data") as store:
+        assert not list((store.data / "published").iterdir())
