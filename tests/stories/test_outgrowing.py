@@ -130,6 +130,19 @@ def test_author_that_wants_more_copies_causes_no_loop():
     assert downloads(world) == before and copies(world, range(3)) == {3}
 
 
+@pytest.mark.parametrize("pause", [0.0, 4.0])
+def test_reloads_within_half_a_minute_bind_only_the_keepers(pause):
+    world = cluster(*trainers(6))
+    play(world, range(30))  # The first scan is overdue by now, as on any peer that has run without `keep:`.
+    for node in world.nodes[1:]:
+        node.give(3, 0, node.core.change_rules, limited(newest=2))
+        node.give(3, 0, node.core.disk_changed, DiskUse(30 * JOB, 10 * JOB))
+        world.run(pause)
+    world.run(40.0)
+    assert copies(world, range(28)) == {2}
+    assert max(len(held(node)) for node in world.nodes[1:]) <= 20
+
+
 @pytest.mark.parametrize("pause", [0, 60])
 def test_rule_frees_full_disks_whether_it_is_set_at_once_or_in_turn(pause):
     def run(seconds):

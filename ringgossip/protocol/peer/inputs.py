@@ -166,7 +166,7 @@ class PeerCore:
         before, keep = m.rules.facts(), m.rules.settings.keep
         out = m.rules.change_settings(settings, now)
         if settings.keep != keep:
-            m.eviction.rules_changed(now)
+            m.eviction.keep_reloaded(now)
         m.keep.tick(now)
         m.retention_rules.changed(None, now)
         m.trash.limits_changed(now)

@@ -39,7 +39,7 @@ from ringgossip.protocol.replicas.rebalancing import Rebalancing
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 
-_SOON = 2.0  # seconds until the next scan after `keep:` changed
+_SOON = 2.0  # seconds until the next scan after `keep:` or a pin changed
 _TIMEOUT = 10.0  # seconds that holders have to answer
 _MAX_PENDING = 200  # evictions waiting for pledges at one time
 _SLICE = 200  # copies that could not be evicted, and that each scan judges again although nothing has changed
@@ -99,6 +99,7 @@ class Eviction:
         self._ahead = Worklist[Record]()  # what the running scan has yet to judge
         self._batch_at = NEVER
         self._unanswered: dict[Record, None] = {}  # copies whose keepers have not all pledged in time
+        self._no_scan_before = context.started_at
         self._scan_at = context.started_at + context.settings.replicas.evict_interval * (
             0.5 + context.rng.random()
         )
@@ -125,11 +126,25 @@ class Eviction:
         """Scan soon if the disk is about to stop receiving, or has stopped."""
         self._rebalancing.disk_measured()
         if self._rules.limited_kinds and self._rules.is_crowded():
-            self._scan_at = min(self._scan_at, now + _TIMEOUT * (0.5 + self._rng.random()))
+            self._scan_in_about(_TIMEOUT, now)
 
     def rules_changed(self, now: float) -> None:
-        """Schedule an eviction scan soon, because `keep:` changed."""
-        self._scan_at = min(self._scan_at, now + _SOON * (0.5 + self._rng.random()))
+        """Schedule an eviction scan soon, because a pin has changed what `keep:` covers."""
+        self._scan_in_about(_SOON, now)
+
+    def keep_reloaded(self, now: float) -> None:
+        """Scan after a pause, because the user may be giving other holders a limit too.
+
+        Until we hear of their limits, they rank first for every version, and our requests would bind them.
+        Games get their rule on all trainers, so that pause is long enough for a loop over the hosts.
+        """
+        limits_games = any(KINDS[rule.kind].has_games for rule in self._rules.settings.keep)
+        pause = self._settings.evict_interval / 2 if limits_games else _SOON
+        self._scan_at = self._no_scan_before = now + pause
+
+    def _scan_in_about(self, seconds: float, now: float) -> None:
+        due = now + seconds * (0.5 + self._rng.random())
+        self._scan_at = min(self._scan_at, max(due, self._no_scan_before))
 
     def lacks_holders(self, removal: RemoveCopy, now: float) -> bool:
         """Return whether a removal would have too few pledges even if every holder gave one."""
