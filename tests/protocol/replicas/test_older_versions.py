@@ -13,7 +13,7 @@ from ringgossip.errors import OperationFailed
 from ringgossip.events import ArtifactLost, ArtifactShrank, VersionLost
 from ringgossip.protocol.core import LINK, Send
 from ringgossip.protocol.peer.dispatch import finish
-from ringgossip.protocol.replicas import history
+from ringgossip.protocol.replicas import older_versions
 from ringgossip.protocol.replicas.inventory import LEASE
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.requests.answers import RollbackRequest
@@ -208,7 +208,7 @@ def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
     world = cluster(True, False)
     publish(world, 30, pause=1.0)
     assert len(core(world, 2).machines.older_versions._cache[KEY]) <= 5
-    monkeypatch.setattr(history, "MAX_CACHED", 8)
+    monkeypatch.setattr(older_versions, "MAX_CACHED", 8)
     for number in (*range(20), *range(20)):
         world.publish(0, "models", f"{number}.pth", size=KB)
         world.run(0.2)
