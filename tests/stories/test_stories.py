@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 FOLDER = Path(__file__).parents[2] / "simulations"
 STORIES = sorted(FOLDER.glob("*.yaml"))
-SHORT_STORIES = [path for path in STORIES if path.stem != "hard_day"]
+SHORT_STORIES = [path for path in STORIES if path.stem not in ("hard_day", "outgrown_disks")]
 # The last seed is the first one that a sweep runs twice.
 SEEDS = (*range(-(-200 // len(STORIES)) - 1), next(filter(is_run_twice, count())))
 JOBS = 2
