@@ -96,7 +96,7 @@ class DiskForecast:
 
 def _rules_to_paste(kind: str, room: int, limited: Container[str]) -> str:
     rule = "seconds: 2592000" if KINDS[kind].live else "newest: 3"
-    end = f"delete old ones for good with `retention: [{{kind: {kind}, {rule}}}]` where they are published"
+    end = f"permanently delete old ones with `retention: [{{kind: {kind}, {rule}}}]` where they are published"
     if kind in limited:
         return f"lower the limit of `keep:`, add a node that wants them, or {end}"
     if not (line := keep_line(kind, room)):

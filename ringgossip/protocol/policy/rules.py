@@ -255,7 +255,7 @@ class Rules:
 
     def change_facts(self, facts: MemberFacts) -> None:
         """Update this node's facts, except disk usage. Call `facts()` for the metadata to advertise."""
-        # A caller may pass a modified result of `facts`, whose words for `keep:` would then stay for good.
+        # A caller may pass a modified result of `facts`, whose words for `keep:` would then never go.
         abilities = frozenset(word for word in facts.abilities if not word.startswith((LIMITS, CROWDED)))
         self._facts = replace(
             facts, abilities=abilities, disk_used=self._facts.disk_used, disk_free=self._facts.disk_free
