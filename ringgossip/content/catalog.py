@@ -158,7 +158,7 @@ class Catalog:
         self.tokens = certificates.tokens
         self.nodes_of = certificates.nodes_of
         self.newest = certificates.newest
-        self.ended = certificates.ended
+        self.revocation = certificates.revocation
         self.retired = certificates.retired
         self.retired_certificates = certificates.retired_certificates
 
@@ -281,7 +281,7 @@ class Catalog:
             return Unlisted.EXPIRED
         if record.withdrawn:
             return Unlisted.WITHDRAWN
-        return Unlisted.EXPIRED if self.cutoffs.ends(record) else Unlisted.NO
+        return Unlisted.EXPIRED if self.cutoffs.is_cut_off(record) else Unlisted.NO
 
     def _may_end(self, carrier: Record, name: str) -> bool:
         signer = self._certificates[carrier.signer]
@@ -291,7 +291,7 @@ class Catalog:
         """Return whether a record has expired by count. Those of 0.3.0 do not say so."""
         if not record.series or self.unlisted(record) is not Unlisted.EXPIRED:
             return False
-        return record.life.expired if record.withdrawn else self.cutoffs.ends(record)
+        return record.life.expired if record.withdrawn else self.cutoffs.is_cut_off(record)
 
     def hides_older(self, record: Record) -> bool:
         """Return whether an unlisted record keeps earlier authors' versions of its name from counting.
@@ -326,7 +326,7 @@ class Catalog:
 
     def history_terms(self, newest: Record) -> Record:
         """Return the record that governs an artifact's history: the newest, or another trainer's cutoff."""
-        if newest.withdrawn or not newest.series or not self.cutoffs.ends(newest):
+        if newest.withdrawn or not newest.series or not self.cutoffs.is_cut_off(newest):
             return newest
         others = (other for other in self.named(newest.kind, newest.name) if other.origin != newest.origin)
         return next((other for other in others if other.life.cutoff and not other.life.newest), newest)

@@ -1,6 +1,6 @@
 """The certificates in a catalog, and the authority's orders that retire them.
 
-Credentials are revoked (`ended`) when a newer certificate for the same name is known, or when the authority
+Credentials are revoked when a newer certificate for the same name is known, or when the authority
 has retired the name or the token that the node joined with. Their holder is no longer a member.
 """
 
@@ -69,7 +69,7 @@ class Certificates:
         order = self._orders.get(name)
         return 0 if order is None else order.generation
 
-    def ended(self, certificate: "NodeCertificate") -> "NodeCertificate | None":
+    def revocation(self, certificate: "NodeCertificate") -> "NodeCertificate | None":
         """Return the retirement order or newer certificate that revokes `certificate`, or None.
 
         Expiry is not checked here: each peer checks it against its own clock.

@@ -74,7 +74,7 @@ class Cutoffs:
         """Return the highest cutoff that could end a record of this name; 0 if there is none."""
         return next((one.position for one in self._of(kind, series) if self._may_end(one.carrier, name)), 0)
 
-    def ends(self, record: Record) -> bool:
+    def is_cut_off(self, record: Record) -> bool:
         """Return whether a cutoff ends this record."""
         return not record.withdrawn and (
             self._ends_by_name(record) or self.ends_by_count(record, record.life)

@@ -195,7 +195,7 @@ class BucketDriver:
 
     def problems(self) -> list[Problem]:
         """Return what is wrong with the bucket."""
-        view = self._host.core.query.bucket(trio.current_time())
+        view = self._host.core.query.bucket_view(trio.current_time())
         found = self._failure(view)
         if self._is_dropped and not view.writers:
             text = "nothing is uploaded: an earlier run had a bucket, but this one has no `bucket:`"
@@ -233,7 +233,7 @@ class BucketDriver:
 
     def to_json(self) -> dict[str, Any] | None:
         """Return the `bucket` section of `status`; None if no member has a bucket."""
-        settings, view = self._settings, self._host.core.query.bucket(trio.current_time())
+        settings, view = self._settings, self._host.core.query.bucket_view(trio.current_time())
         if settings is None and not view.readers and not view.artifacts:
             return None
         return {

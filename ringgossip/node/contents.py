@@ -64,7 +64,7 @@ class Contents:
         record = core.query.record(key)
         if record is None or core.query.unlisted(record):
             return ()
-        return core.query.artifact(record).holders
+        return core.query.artifact_view(record).holders
 
     def why_refused(self, certificate: NodeCertificate) -> str | None:
         """Return why the holder of a verified certificate is no member now; None if it is one."""

@@ -141,7 +141,7 @@ def forwarding_to_json(core: "PeerCore", connections: int) -> dict[str, Any]:
 
 def queue_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     """Return the number of waiting downloads, and for the first ones the reason and next retry."""
-    first = core.query.waiting(_MAX_WAITING, now)
+    first = core.query.first_waiting(_MAX_WAITING, now)
     return {
         "waiting": core.query.waiting_count(),
         "first": [
@@ -167,7 +167,7 @@ def limits_to_json(core: "PeerCore", now: float) -> list[dict[str, Any]]:
             "times": times,
             "seconds_ago": now - last,
         }
-        for peer, limit, times, last in core.query.limits_hit()
+        for peer, limit, times, last in core.query.latest_limits_hit()
     ]
 
 
@@ -213,7 +213,7 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
             Amount(one.kind, one.count + one.sidecars, one.bytes + one.sidecar_bytes) for one in listed
         ),
         "kinds": [asdict(one) for one in listed],
-        "last_day": [{"received": came, "sent": left} for came, left in core.query.last_day()],
+        "last_day": [{"received": came, "sent": left} for came, left in core.query.last_day_hours()],
     }
 
 
@@ -372,7 +372,7 @@ def kept_to_json(core: "PeerCore") -> dict[str, Any]:
     """Return the `kept` section of `status`: count, total size, and the largest with why they stay."""
     undo = Stays("`rollback` can bring it back, for a week or until room is short")
     undo_copies = [(record, undo) for record in core.query.undo_copies() if not is_bundle(record)]
-    kept = sorted([*core.query.predecessors(), *undo_copies], key=lambda row: -row[0].size)
+    kept = sorted([*core.query.kept_predecessors(), *undo_copies], key=lambda row: -row[0].size)
     return {
         "count": len(kept),
         "bytes": sum(record.size for record, _ in kept),

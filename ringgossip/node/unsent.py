@@ -37,7 +37,7 @@ class UnsentData:
         self._shares = shares
 
     def _changes(self) -> Iterator[_Change]:
-        for key, since in self._query.unsent().items():
+        for key, since in self._query.unsent_artifacts().items():
             yield _Change(since, key.kind, key.name, None)
         for folder in self._shares.observed():
             for name, since in folder.settling.changes():

@@ -138,7 +138,7 @@ class Reachability:
             return [Send(sender, Knocked(wanted.request, "too many recent requests", 0), LINK)]
         return [Knock(address, sender, wanted.request, wanted.token)]
 
-    def answer(self, token: bytes) -> bytes:
+    def dial_back_reply(self, token: bytes) -> bytes:
         """Return the reply to a dial-back token; empty if we did not issue the token."""
         return answer_to(token) if token in self._tokens else b""
 

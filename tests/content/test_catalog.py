@@ -65,7 +65,7 @@ class Member:
             [(catalog.named(key.kind, key.name), catalog.conflict(key.kind, key.name)) for key in keys],
             [catalog.stamp_after(key.kind, key.name) for key in keys],
             [(catalog.latest(key.kind, key.name), catalog.retired(key.origin)) for key in keys],
-            sorted(one.der for one in catalog.certificates() if catalog.ended(one)),
+            sorted(one.der for one in catalog.certificates() if catalog.revocation(one)),
             sorted(record.packed for record in catalog.listed()),
             self.door.waiting(),
         )
@@ -191,14 +191,14 @@ def test_newer_certificate_or_retirement_ends_credentials(
     second, third = author("alice", generation=2), author("alice", generation=3)
     record = alice.record()
     catalog.admit(record)
-    assert catalog.ended(alice) is None
+    assert catalog.revocation(alice) is None
     catalog.add_certificate(third)
     catalog.add_certificate(second)
-    assert [catalog.ended(one) for one in (alice, second, third)] == [third, third, None]
+    assert [catalog.revocation(one) for one in (alice, second, third)] == [third, third, None]
     assert list(catalog.listed()) == [record], "what it published is there until it is published anew"
     order = author("alice", generation=2, retires=True)
     catalog.add_certificate(order)
-    assert [catalog.ended(one) for one in (alice, second, third)] == [order, order, None]
+    assert [catalog.revocation(one) for one in (alice, second, third)] == [order, order, None]
     assert not list(catalog.listed())
 
 
@@ -212,7 +212,7 @@ def test_retiring_a_token_retires_all_its_nodes(
         catalog.admit(one.record())
     order = author("token-a", retires=True)
     catalog.add_certificate(order)
-    assert [catalog.ended(one) for one in (alice, *joined)] == [None, order, order, None]
+    assert [catalog.revocation(one) for one in (alice, *joined)] == [None, order, order, None]
     assert [record.origin for record in catalog.listed()] == ["vast-z"]
 
 

@@ -177,7 +177,7 @@ BUGS = {
     "cutoffs_end_nothing": Bug(
         "space_returns: `newest` leaves too many names",
         Cutoffs,
-        "ends",
+        "is_cut_off",
         returns(False),
     ),
     "cutoff_is_stored_only_with_its_checkpoint": Bug(
@@ -202,7 +202,7 @@ BUGS = {
         lambda original: lambda entry, record: bool(entry.taken),
     ),
     "pointer_does_not_wait": Bug(
-        "folders_right: a pointer came before its target", Pointing, "is_there", returns(True)
+        "folders_right: a pointer came before its target", Pointing, "is_target_there", returns(True)
     ),
     "pointer_holds_nothing": Bug(
         "folders_right: the target of a pointer was removed", delivered.Entries, "pointers", returns([])

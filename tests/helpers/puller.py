@@ -116,7 +116,7 @@ class Puller:
             # Arriving bytes count towards the in-flight limit. Only a lone chunk may exceed it.
             scheduler = self.transfer.scheduler
             alone = sum(source.chunks for source in scheduler.sources.values()) == 1
-            assert alone or scheduler.outstanding() <= self.transfer._settings.in_flight
+            assert alone or scheduler.bytes_in_flight() <= self.transfer._settings.in_flight
         self.log += seen
         return seen
 

@@ -84,7 +84,7 @@ def test_drain_hands_over_the_versions_that_the_author_asked_to_keep() -> None:
     ending = story(peers, *HISTORY, "drain: {peers: a, at: 25, destroy: true}")
     assert not ending.node("a").running
     assert ending.held("n") == ["w/file@2", "w/file@3", "w/file@4"]
-    assert not ending.node("n").core.query.predecessors()
+    assert not ending.node("n").core.query.kept_predecessors()
 
 
 def test_last_nodes_drain_kept_versions_into_a_new_bucket() -> None:

@@ -279,7 +279,7 @@ class Monitor:
             text = f"{spent}: only critical artifacts are uploaded"
             found.append(problem("budget_spent", text, "wait, or raise `budget:` and send SIGHUP"))
         if lost := core.query.lost():
-            bucket = core.query.bucket(now)
+            bucket = core.query.bucket_view(now)
             may_be_in_bucket = bucket.artifacts and not bucket.readers
             state = "on no living node, and no member can read the bucket" if may_be_in_bucket else "lost"
             text = f"{count_text(lost, 'artifact is', 'artifacts are')} {state}"
@@ -300,7 +300,7 @@ class Monitor:
             "unpublished": self.unsent.unpublished(),
             "publishing": int(self.unsent.has_queue()),
             "scanning": int(self.unsent.is_scanning()),
-            "bucket_waiting": core.query.bucket(trio.current_time()).waiting,
+            "bucket_waiting": core.query.bucket_view(trio.current_time()).waiting,
             "bytes_sent_to_other_zones": self.counters.get("bytes_sent_to_other_zones", 0),
         }
         core.report(self.problems(self._watch.facts()), figures)

@@ -80,7 +80,7 @@ class ListingVerbs:
         With `node`, return only what that node holds, or with `lacking` what it does not hold. `after` is the
         last artifact of the previous page. `files` leaves out the bundles of sidecars.
         """
-        steps = self._engine.core.query.search(Wanted(kind, text, node, lacking, after, files))
+        steps = self._engine.core.query.find(Wanted(kind, text, node, lacking, after, files))
         while True:
             try:
                 next(steps)

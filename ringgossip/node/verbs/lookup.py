@@ -25,4 +25,4 @@ def local_artifact(engine: Engine, record: Record) -> Artifact:
     path = None if shown is None else engine.store.path_of(shown)
     if path is not None:
         engine.store.disclose(record.key)
-    return artifact_of(engine.core.query.artifact(record), None if path is None else str(path))
+    return artifact_of(engine.core.query.artifact_view(record), None if path is None else str(path))

@@ -148,7 +148,7 @@ class VersionVerbs:
             return self._delivered(found[0], self._warning(arrived))
         record, shared = arrived.record, self._query.shared_copy(arrived.record.key)
         self._engine.store.disclose(record.key)
-        file, view = self._engine.store.path_of(record), self._query.artifact(record)
+        file, view = self._engine.store.path_of(record), self._query.artifact_view(record)
         path = None if file is None else str(file)
         artifact, warning = artifact_of(view, path), self._warning(arrived)
         if version is not None and (shared is None or shared.record != record):
@@ -358,7 +358,7 @@ class VersionVerbs:
                 await trio.sleep(_MEETING_POLL)
 
     def _delivered(self, found: Found, warning: str) -> Artifact:
-        artifact = artifact_of(self._query.artifact(found.record), None)._replace(path=str(found.path))
+        artifact = artifact_of(self._query.artifact_view(found.record), None)._replace(path=str(found.path))
         return artifact.noted(warning=found.warning or warning)
 
     def _warning(self, arrived: Arrived) -> str:

@@ -377,7 +377,7 @@ class Authorship:
     def _refusal(self, key: ArtifactKey, draft: Draft, stamp: int) -> PublishRefused | None:
         """Return why we must not sign a draft, if there is a reason."""
         certificate = self._signer.certificate
-        order = self._catalog.ended(certificate)
+        order = self._catalog.revocation(certificate)
         if order is not None and order.retires:
             reason = f"the authority has revoked the credentials of {key.origin}: {certificate.renewal}"
             return PublishRefused(draft.ticket, reason)
@@ -540,7 +540,7 @@ class Authorship:
             return False  # The file has its old name again, and the other one is about to end.
         if draft.life.preexisting and self._is_detached(end):
             return True  # It came with a new machine's image.
-        is_by_mirror = end.life.expired or (is_mirrored(end) and self._catalog.cutoffs.ends(end))
+        is_by_mirror = end.life.expired or (is_mirrored(end) and self._catalog.cutoffs.is_cut_off(end))
         is_back_in_mirror = is_by_mirror and draft.life.series == mirror_series(draft.kind, draft.name)
         return not is_back_in_mirror
 

@@ -80,17 +80,17 @@ class Pointing:
         is_taken = once and delivered is not None and taken_mark(stand_in) in delivered.taken
         return Otherwise.LEAVE if is_taken else stand_in
 
-    def slots(self, folder: Folder, target: Target) -> set[Slot]:
+    def target_slots(self, folder: Folder, target: Target) -> set[Slot]:
         """Return the slots in a folder that some author's artifact of the target's name has."""
         records = self._choice.records(Slot(target.kind, "", target.name))
         return {slot for record in records if (slot := folder.slot_of(record.key))}
 
-    def is_there(self, here: Folder, folders: Iterable[Folder], target: Target) -> bool:
+    def is_target_there(self, here: Folder, folders: Iterable[Folder], target: Target) -> bool:
         """Return whether a target is in the folder `here` or, without a rule there, in each that gets it."""
         key = ArtifactKey(target.kind, "", target.name)
         getting = [folder for folder in folders if folder.expected_slot(key)]
         return all(
-            any(folder.has(slot, target.root) for slot in self.slots(folder, target))
+            any(folder.has(slot, target.root) for slot in self.target_slots(folder, target))
             for folder in ([here] if here in getting else getting)
         )
 

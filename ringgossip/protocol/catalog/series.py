@@ -41,9 +41,11 @@ class Series:
         if is_mirrored(record):
             names = (record.name, bundle_key(record.key).name)
             rivals = (rival for name in names for rival in self._catalog.rivals(record.kind, name))
-            return [Expired(rival) for rival in rivals if self._catalog.cutoffs.ends(rival)]
+            return [Expired(rival) for rival in rivals if self._catalog.cutoffs.is_cut_off(rival)]
         ended = [
-            member for member in self._known(record.kind, record.series) if self._catalog.cutoffs.ends(member)
+            member
+            for member in self._known(record.kind, record.series)
+            if self._catalog.cutoffs.is_cut_off(member)
         ]
         for member in ended:
             del self._members[record.kind, record.series][member.key]

@@ -98,7 +98,7 @@ class RequestScheduler:
         self.ask_at = NEVER  # when a bucket or an overdue chunk allows the next request
         self._filled_at = -NEVER
         self._short = False  # The last round ran out of budget or tokens and may have skipped a source.
-        self._owed = 0  # per-round cache of `outstanding`
+        self._owed = 0  # per-round cache of `bytes_in_flight`
 
     # --- sources and limits ------------------------------------------------------------------
 
@@ -203,7 +203,7 @@ class RequestScheduler:
         own = self._limits.get(pull.record.key) if pull is not None else None
         return [self._bucket, source.bucket, *([] if own is None else [own])]
 
-    def outstanding(self) -> int:
+    def bytes_in_flight(self) -> int:
         """Return the bytes requested and not yet stored."""
         return sum(map(_outstanding, self.engaged.values()))
 
@@ -245,7 +245,7 @@ class RequestScheduler:
         thin, self._short = self._is_thin(), False
         if not self._pulls:
             return out
-        self._owed = self.outstanding()
+        self._owed = self.bytes_in_flight()
         pulls = self._in_turn(now)
         # Consider only holders: in a large cluster they are a small part of the sources.
         holders = {peer: None for pull in pulls if pull.phase in ASKING for peer in pull.holders}
@@ -300,7 +300,7 @@ class RequestScheduler:
             return out
         self._found_late.clear()
         self._working.clear()
-        self._owed = self.outstanding()
+        self._owed = self.bytes_in_flight()
         pulls = self._in_turn(now)
         while self._may_ask(now):
             asked = self._ask(source, pulls, now)

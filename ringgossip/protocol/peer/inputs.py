@@ -119,7 +119,7 @@ class PeerCore:
         m.bucket.start(now)
         m.batches.start(now)
         m.earlier.changed(now)
-        proof = m.catalog.ended(m.signer.certificate)
+        proof = m.catalog.revocation(m.signer.certificate)
         out: Out = [] if proof is None else on_certificates.ours_ended(m, proof)
         out += [PersistCertificate(m.signer.certificate.der), *m.membership.start(now)]
         m.survivors.check_all(now)

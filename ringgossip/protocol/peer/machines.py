@@ -180,7 +180,7 @@ class Machines:
             gossip=settings.gossip,
             rng=rng,
             certificates=catalog.certificate,
-            ended=catalog.ended,
+            ended=catalog.revocation,
             extended=self.extensions.extended,
             catalog_root=self.outline.root,
             choose=choose,
@@ -568,11 +568,11 @@ class Machines:
     def valid_certificate(self, peer: PeerId) -> NodeCertificate | None:
         """Return the certificate of a peer, unless it is unknown or revoked."""
         certificate = self.catalog.certificate(peer)
-        return None if certificate is None or self.catalog.ended(certificate) else certificate
+        return None if certificate is None or self.catalog.revocation(certificate) else certificate
 
     def _is_revoked(self, peer: PeerId) -> bool:
         certificate = self.catalog.certificate(peer)
-        return certificate is not None and self.catalog.ended(certificate) is not None
+        return certificate is not None and self.catalog.revocation(certificate) is not None
 
     def _reader_on_link(self, peer: PeerId) -> Reader | None:
         """Return what a linked peer may read: nothing, should its certificate be unknown."""

@@ -57,7 +57,7 @@ def _addresses(m: Machines, members: tuple[tuple[bytes, bytes], ...], now: float
             meta, certificate = read_meta(packed), m.signer.read_certificate(der)
         except PeerMisbehaved:
             continue
-        is_over = m.catalog.ended(certificate) or expired(
+        is_over = m.catalog.revocation(certificate) or expired(
             m.extensions.extended(certificate), m.clock.wall(now)
         )
         is_known = meta.name == m.name or meta.peer in m.membership.alive()

@@ -79,7 +79,7 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
             m.survivors.check_all(now)
         m.retention_rules.changed(None, now)
         out += m.retirements.retired(name, now) + _credentials_ended(m, now)
-    elif holder is not None and catalog.ended(holder) and _is_known(m, holder.peer_id):
+    elif holder is not None and catalog.revocation(holder) and _is_known(m, holder.peer_id):
         out += _credentials_ended(m, now)
     return out
 
@@ -114,12 +114,12 @@ def _credentials_ended(m: Machines, now: float) -> Out:
     m.awaiting.credentials_ended(now)
     for peer in m.dialing.peers():
         certificate = m.catalog.certificate(peer)
-        proof = None if certificate is None else m.catalog.ended(certificate)
+        proof = None if certificate is None else m.catalog.revocation(certificate)
         if proof is not None:
             out.append(Send(peer, Certificates((proof.der,)), LINK))
             out += m.dialing.hang_up(peer, why_ended(proof))
             out += on_members.link_gone(m, peer, now)
-    ours = m.catalog.ended(m.signer.certificate)
+    ours = m.catalog.revocation(m.signer.certificate)
     return out if ours is None else out + ours_ended(m, ours)
 
 
@@ -133,7 +133,7 @@ def ours_ended(m: Machines, proof: NodeCertificate) -> Out:
 
 def problems(m: Machines) -> list[Problem]:
     """Return the problem of this node if the authority has retired it."""
-    proof = m.catalog.ended(m.signer.certificate)
+    proof = m.catalog.revocation(m.signer.certificate)
     return [_retired(m, proof)] if proof is not None and proof.retires else []
 
 
@@ -148,7 +148,7 @@ def _retired(m: Machines, proof: NodeCertificate) -> Problem:
 def why_invalid(m: Machines, peer: PeerId) -> str:
     """Describe why a former member's certificate is no longer accepted, for the log."""
     certificate = m.catalog.certificate(peer)
-    proof = None if certificate is None else m.catalog.ended(certificate)
+    proof = None if certificate is None else m.catalog.revocation(certificate)
     if proof is not None:
         return why_ended(proof)
     return f"the certificate of {m.membership.name_of(peer)!r} has expired (is a clock wrong?)"

@@ -23,7 +23,7 @@ def opened(
     now: float,
 ) -> Out:
     """Handle a newly opened, mutually authenticated link."""
-    proof = m.catalog.ended(certificate)
+    proof = m.catalog.revocation(certificate)
     if proof is not None:
         return _turn_away(m, link, peer, proof, address, now)
     if not dialled and m.membership.is_refused(peer):

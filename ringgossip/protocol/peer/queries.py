@@ -2,6 +2,8 @@
 
 A query moves no deadline and causes no effect, and its caller must not modify the result. Most queries are a
 state machine's own method, which has the signature and the documentation; adding one takes one line.
+A query keeps that method's name, and adds its owner's where the name alone would be unclear:
+`inventory.versions` is `inventory_versions`.
 """
 
 from collections import Counter
@@ -77,7 +79,7 @@ class Queries(MemberQueries):
 
         # Members; see also `MemberQueries`.
         self.certificate = m.catalog.certificate
-        self.revocation = m.catalog.ended  # the order or newer certificate that ends a certificate
+        self.revocation = m.catalog.revocation  # the order or newer certificate that ends a certificate
         self.retired = m.catalog.retired
         self.retired_certificates = m.catalog.retired_certificates
         self.recent_members = m.survivors.recent_members
@@ -88,7 +90,7 @@ class Queries(MemberQueries):
         self.refused = m.membership.refused
         self.usurper = m.membership.usurper
         self.breaker_views = views.breaker_views
-        self.limits_hit = m.limits_hit.latest
+        self.latest_limits_hit = m.limits_hit.latest
 
         # The catalog: the newest record of each artifact.
         self.record = m.catalog.get
@@ -105,7 +107,7 @@ class Queries(MemberQueries):
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_unlisted = m.catalog.is_unlisted
         self.knows_own_records = m.retention_rules.knows_own_records
-        self.is_cut_off = m.catalog.cutoffs.ends
+        self.is_cut_off = m.catalog.cutoffs.is_cut_off
         self.may_publish = m.authorship.may_publish
         self.dropped_protections = m.authorship.dropped_protections
         self.is_current_name = m.choice.is_current_name
@@ -115,8 +117,8 @@ class Queries(MemberQueries):
         self.named_paths = m.series.named_paths
         pointing = Pointing(context, choice=m.choice, older_versions=m.older_versions)
         self.delivery = pointing.delivery
-        self.target_slots = pointing.slots
-        self.is_target_there = pointing.is_there
+        self.target_slots = pointing.target_slots
+        self.is_target_there = pointing.is_target_there
         self.sidecars = m.choice.sidecars
         self.obtainable = m.choice.obtainable
         self.versions_by_author = m.choice.versions_by_author
@@ -140,7 +142,7 @@ class Queries(MemberQueries):
         self.has_other_trainer = m.undo.has_other_trainer
         self.trash_records = m.trash.records
         self.trash_budget = m.trash.budget
-        self.predecessors = m.predecessors.kept
+        self.kept_predecessors = m.predecessors.kept
         self.extraction_candidates = m.extraction.candidates
         self.has_share = m.eviction.has_share
         self.is_pinned = m.flags.is_pinned
@@ -159,13 +161,13 @@ class Queries(MemberQueries):
         self.other_holders = m.guard.other_holders
         self.is_confirmed = m.drain.is_confirmed
         self.lost = m.survivors.lost
-        self.unsent = m.unsent_versions.artifacts
+        self.unsent_artifacts = m.unsent_versions.artifacts
         self.has_receiver = m.unsent_versions.has_receiver
         self.expects_receiver = m.unsent_versions.expects_receiver
         self.missing_copies = m.repair.missing_copies
         self.longest_shortage = m.repair.longest_shortage
         self.count_short = m.repair.count_short
-        self.artifact = views.artifact_view
+        self.artifact_view = views.artifact_view
         self.artifacts = views.artifacts
         self.receipt = views.receipt
         self.is_readable_here = views.is_readable_here
@@ -174,10 +176,10 @@ class Queries(MemberQueries):
         self.inventory_databases = m.inventory.databases
         self.inventory_count = m.inventory.count
         self.bytes_by_kind = m.inventory.bytes_by_kind
-        self.search = search.find
+        self.find = search.find
 
         # The bucket.
-        self.bucket = m.bucket.view
+        self.bucket_view = m.bucket.view
         self.is_bucket_loading = m.bucket.is_loading
         self.first_read_warning = m.bucket.first_read_warning
 
@@ -202,19 +204,19 @@ class Queries(MemberQueries):
         self.transfers = views.transfers
         self.uploads = views.uploads
         self.flowing = m.transfer.progress.flowing
-        self.bytes_in_flight = m.transfer.scheduler.outstanding
-        self.waiting = waiting.first
+        self.bytes_in_flight = m.transfer.scheduler.bytes_in_flight
+        self.first_waiting = waiting.first
         self.waiting_count = waiting.count
         self.backlog = m.serving.backlog
         self.may_receive = m.transfer.scheduler.may_receive
         self.may_send = m.serving.may_send
         self.budget_spent_until = m.serving.account.spent_until
-        self.dial_back_reply = m.reachability.answer
+        self.dial_back_reply = m.reachability.dial_back_reply
 
         # Status reports.
         self.reports_awaited = m.reports.awaited
         self.listed_amounts = m.reports.listed.at
-        self.last_day = m.reports.last_day.hours
+        self.last_day_hours = m.reports.last_day.hours
 
     def catalog_root(self) -> bytes:
         """Return the digest of the sets that every catalog has; `set_root` gives the others."""

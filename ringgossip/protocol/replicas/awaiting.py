@@ -138,7 +138,7 @@ class Awaiting:
         certificate = self._context.catalog.certificate(peer)
         if certificate is None:
             return member is not None  # A report may arrive before the certificate, or name no node at all.
-        return self._context.catalog.ended(certificate) is None
+        return self._context.catalog.revocation(certificate) is None
 
     def _until(self, peer: PeerId) -> float:
         """Return when we stop waiting for an absent member."""

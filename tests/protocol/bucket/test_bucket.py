@@ -109,7 +109,7 @@ def test_patch_does_not_wait_behind_whole_databases(is_first_upload: bool) -> No
 
 def test_delay_is_the_age_of_the_oldest_change_that_the_bucket_lacks() -> None:
     world = started(spec("alice", KEYS))
-    view = core(world, 0).query.bucket
+    view = core(world, 0).query.bucket_view
     for _ in range(30):
         publish(world, 0, "games", "games.db", changed=0.1, wait=10.0)
         assert view(world.now).delay is None, "it keeps up, though it never has the newest version for long"
@@ -245,13 +245,13 @@ def test_token_node_cannot_take_uploads_from_an_enrolled_writer() -> None:
 def test_enrolled_writer_without_the_read_right_says_so_also_beside_a_token_node() -> None:
     world = started(spec("player", KEYS, reads=("games",)), spec("rented", KEYS, joined=True), spec("author"))
     publish(world, 2, "models", "net.pt", wait=100.0)
-    assert says(core(world, 0).query.bucket(world.now).faults[0], "cannot be uploaded ... read rights")
+    assert says(core(world, 0).query.bucket_view(world.now).faults[0], "cannot be uploaded ... read rights")
 
 
 def test_writer_that_may_not_receive_a_kind_says_so() -> None:
     world = started(spec("boss", KEYS, want=(), role="coordinator"), spec("rented"))
     publish(world, 1, "games", "games.db", wait=100.0)
-    assert says(core(world, 0).query.bucket(world.now).faults[0], "no node ... may receive games")
+    assert says(core(world, 0).query.bucket_view(world.now).faults[0], "no node ... may receive games")
 
 
 # --- fetching -------------------------------------------------------------------------------------
@@ -300,10 +300,10 @@ def test_damaged_version_gives_way_to_an_older_one_until_a_holder_repairs_it() -
     world.start(1)
     world.run(60.0)
     assert "new" in holders(world, "models", "old", "net.pt", sequence=1)
-    assert "net.pt@2 is damaged" in core(world, 1).query.bucket(world.now).faults[0]
+    assert "net.pt@2 is damaged" in core(world, 1).query.bucket_view(world.now).faults[0]
     world.restart(0)
     world.run(60.0)
-    assert bucket_of(world).has(records[1]) and not core(world, 1).query.bucket(world.now).faults
+    assert bucket_of(world).has(records[1]) and not core(world, 1).query.bucket_view(world.now).faults
 
 
 @pytest.mark.parametrize("skipped", [(2,), (2, 3)])
@@ -507,7 +507,7 @@ def test_token_extension_survives_in_the_bucket_and_junk_beside_it_is_reported()
     world.start(1)
     world.run(2.0)
     assert list(core(world, 1).query.extension_orders()) == [order]
-    assert "is not an order" in core(world, 1).query.bucket(world.now).faults[0]
+    assert "is not an order" in core(world, 1).query.bucket_view(world.now).faults[0]
 
 
 def test_forged_member_is_not_dialled() -> None:
@@ -651,11 +651,11 @@ def test_version_that_could_not_be_read_is_fetched_when_it_is_back() -> None:
     archived = bucket_of(world).objects.pop(key)
     world.start(1)
     world.run(100.0)
-    assert "is damaged" in core(world, 1).query.bucket(world.now).faults[0]
+    assert "is damaged" in core(world, 1).query.bucket_view(world.now).faults[0]
     bucket_of(world).objects[key] = archived
     world.run(200.0)
     assert "new" in holders(world, "models", "old", "net.pt")
-    assert not core(world, 1).query.bucket(world.now).faults
+    assert not core(world, 1).query.bucket_view(world.now).faults
 
 
 def test_folder_markers_and_foreign_keys_are_no_fault() -> None:
@@ -664,7 +664,7 @@ def test_folder_markers_and_foreign_keys_are_no_fault() -> None:
         bucket_of(world).put(key, [b"x" * ("." in key)], 0)
     world.start(1)
     world.run(5.0)
-    assert not core(world, 1).query.bucket(world.now).faults and len(core(world, 1).query.alive()) == 2
+    assert not core(world, 1).query.bucket_view(world.now).faults and len(core(world, 1).query.alive()) == 2
 
 
 # --- meeting, failing, idling ---------------------------------------------------------------------
@@ -690,7 +690,7 @@ def test_outage_is_reported_once_retried_with_backoff_and_caught_up() -> None:
     assert receipt(world, 1, record) == ("a",)
     world.run(3600.0)
     assert sum(world.nodes[0].bucket_jobs.backend.requests.values()) - before < 40
-    assert core(world, 0).query.bucket(world.now).problem == "its server has an error"
+    assert core(world, 0).query.bucket_view(world.now).problem == "its server has an error"
     bucket_of(world).outage = ""
     world.run(400.0)
     assert receipt(world, 1, record) == ("(bucket)", "a")
@@ -729,7 +729,7 @@ def test_unmounted_bucket_counts_for_nobody_until_it_is_back() -> None:
     bucket_of(world).is_unmounted = True
     new = publish(world, 1, "models", "new.pt")
     assert receipt(world, 1, old) == receipt(world, 1, new) == ("a",)
-    assert "its marker is gone" in core(world, 0).query.bucket(world.now).problem
+    assert "its marker is gone" in core(world, 0).query.bucket_view(world.now).problem
     bucket_of(world).is_unmounted = False
     world.run(40.0)
     assert receipt(world, 1, old) == receipt(world, 1, new) == ("(bucket)", "a")
@@ -784,7 +784,7 @@ def test_history_that_is_longer_than_a_page_is_pruned(monkeypatch: pytest.Monkey
 
 def test_one_folder_at_two_paths_is_one_bucket() -> None:
     world = started(spec("a", Bucket(url="file:///nas")), spec("b", Bucket(url="file:///mnt/nas")))
-    assert core(world, 0).query.bucket(world.now).writers == ("a", "b")
+    assert core(world, 0).query.bucket_view(world.now).writers == ("a", "b")
 
 
 @pytest.mark.slow

@@ -56,7 +56,7 @@ def test_first_byte_cancels_the_other_requests() -> None:
     fast = entry_of(puller, B, 0)
     begin(puller, fast)
     assert sorted(cancelled(puller)) == [(A, (0,)), (C, (0,))]
-    assert puller.transfer.scheduler.outstanding() == 65536
+    assert puller.transfer.scheduler.bytes_in_flight() == 65536
     puller.check()
     puller.wake(puller.now + 0.2)
     assert len(puller.asked()) == 3, "it is on its way: nobody is asked again"

@@ -143,7 +143,7 @@ def test_folder_download_starts_with_the_trailing_file_list() -> None:
 @pytest.mark.slow
 def test_bytes_in_flight_stay_within_the_budget() -> None:
     puller, record = pulling(manifest_of(400), *(peer(n) for n in range(1, 40)), in_flight=10 * 65536)
-    assert puller.transfer.scheduler.outstanding() <= 10 * 65536
+    assert puller.transfer.scheduler.bytes_in_flight() <= 10 * 65536
     assert deliver_all(puller, record) == 400
 
 

@@ -56,7 +56,7 @@ def test_one_member_downloads_and_the_other_shows_its_file() -> None:
     assert world.nodes[other].core.counters.get("chunk_bytes_received", 0) == 0  # type: ignore[union-attr]
     [event] = told(world, other, ArtifactShown)
     assert (event.artifact, event.sequence, event.via) == (KEY.text, 1, f"n{puller}")
-    view = core(world, other).query.artifact(found.record)
+    view = core(world, other).query.artifact_view(found.record)
     assert (view.complete, view.path, view.via) == (True, found.path, f"n{puller}")
     assert view.holders == tuple(sorted(["n0", "n3", f"n{puller}"])), "what is shown is no copy"
     assert core(world, 0).machines.placement.copies(found.record) == 2

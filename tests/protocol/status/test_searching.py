@@ -26,7 +26,7 @@ def world() -> World:
 
 
 def find(world: World, asked: int = 0, /, **wanted: object) -> Found:
-    steps = core(world, asked).query.search(Wanted(**wanted))  # type: ignore[arg-type]
+    steps = core(world, asked).query.find(Wanted(**wanted))  # type: ignore[arg-type]
     while True:
         try:
             next(steps)
