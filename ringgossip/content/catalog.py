@@ -287,7 +287,7 @@ class Catalog:
         signer = self._certificates[carrier.signer]
         return allows(signer.may, carrier.kind, name) and self._certificates.order_against(signer) is None
 
-    def is_counted_out(self, record: Record) -> bool:
+    def is_rotated_out(self, record: Record) -> bool:
         """Return whether a record has expired by count. Those of 0.3.0 do not say so."""
         if not record.series or self.unlisted(record) is not Unlisted.EXPIRED:
             return False
@@ -301,7 +301,7 @@ class Catalog:
         """
         if KINDS[record.kind].live or not (record.withdrawn or record.series):
             return False
-        return self.is_counted_out(record) or self.is_renamed(record)
+        return self.is_rotated_out(record) or self.is_renamed(record)
 
     def may_hide_others(self, authors: Set[str]) -> bool:
         """Return whether a cutoff or an archived rename of these nodes may hide another's version."""

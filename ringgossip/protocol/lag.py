@@ -14,7 +14,8 @@ from ringgossip.protocol.core import NEVER
 
 _SAMPLES = 8
 _NORMAL_LAG = 0.005  # seconds; the normal wait for the GIL on an idle machine
-_FACTOR, _MAX_ALLOWANCE = 24, 1.0  # Things may take this many times our lag longer, up to a second.
+# Things may take this many times our lag longer, up to a second.
+_ALLOWANCE_PER_LAG, _MAX_ALLOWANCE = 24, 1.0
 _LONG_LINK_MEMORY = 10.0  # seconds after the last use of a long link until we batch again
 
 
@@ -44,10 +45,10 @@ class Lag:
         """Whether timers are so late that the allowance is at its limit."""
         return self.allowance >= _MAX_ALLOWANCE
 
-    def woken(self, due: float, now: float) -> None:
+    def timer_fired(self, due: float, now: float) -> None:
         """Record a sample: a timer that was due at `due` ran at `now`."""
         self._samples.append(max(0.0, now - due - _NORMAL_LAG))
-        self.allowance = min(_MAX_ALLOWANCE, _FACTOR * sorted(self._samples)[-2])
+        self.allowance = min(_MAX_ALLOWANCE, _ALLOWANCE_PER_LAG * sorted(self._samples)[-2])
         self.slack = self.allowance if now >= self._long_link_until else 0.0
 
     def long_link_used(self, now: float) -> None:

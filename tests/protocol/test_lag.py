@@ -29,7 +29,7 @@ LOCAL, LONG = 0.0001, 0.04  # one-way delays
 def test_allowance_follows_lasting_lag_up_to_a_second(lags: list[float], allowance: float) -> None:
     lag = Lag()
     for late in lags:
-        lag.woken(0.0, late)
+        lag.timer_fired(0.0, late)
     assert lag.allowance == lag.slack == pytest.approx(allowance)
 
 
@@ -37,9 +37,9 @@ def test_long_link_suspends_batching_but_not_the_allowance_for_probes() -> None:
     lag = Lag()
     lag.long_link_used(0.0)
     for due in (1.0, 2.0):
-        lag.woken(due, due + 0.1)
+        lag.timer_fired(due, due + 0.1)
     assert (lag.allowance, lag.slack, lag.pause, lag.extra_timeout) == (1.0, 0.0, 0.0, 0.0)
-    lag.woken(60.0, 60.1)
+    lag.timer_fired(60.0, 60.1)
     assert lag.slack == 1.0
 
 

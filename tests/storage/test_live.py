@@ -100,14 +100,14 @@ def test_snapshot_discarded_during_concurrent_reuse_is_kept(
     store: Store, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = store.prepare("games", source, "games.db")
-    held = Unsigned.held
+    find_and_reserve = Unsigned.find_and_reserve
 
     def meanwhile(*given: Any) -> Any:
-        place = held(*given)
+        place = find_and_reserve(*given)
         store.discard(first)  # as if by another thread, between the lookup and its registration
         return place
 
-    monkeypatch.setattr(Unsigned, "held", meanwhile)
+    monkeypatch.setattr(Unsigned, "find_and_reserve", meanwhile)
     second = store.prepare("games", source, "again.db")
     assert not second.read and len(list((store.data / "snapshots").iterdir())) == 1
     store.discard(second)

@@ -11,7 +11,7 @@ from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.successors import Presence, Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.claims import Claim
-from ringgossip.protocol.replicas.earlier import is_replicated
+from ringgossip.protocol.replicas.earlier import is_replicated_when_old
 
 
 class Gaps:
@@ -70,7 +70,7 @@ class Gaps:
         record = self._saves.version(end.key.hash)
         if record is None or end.sequence != record.sequence + 1:
             return None
-        if not (end.withdrawn and self._catalog.is_counted_out(end)) or end.life.renamed:
+        if not (end.withdrawn and self._catalog.is_rotated_out(end)) or end.life.renamed:
             return None  # It was not rotated away.
         is_missing = self._contents.sequence(record.key) < record.sequence
         return record if is_missing and self._inventory.holds(record) else None
@@ -100,7 +100,7 @@ class Gaps:
         visible = self._versions.visible(newest.key)
         if visible is not None and descent(visible, newest).may_lack_data:
             held = [*held, visible]
-        kept = list(filter(is_replicated, held))
+        kept = list(filter(is_replicated_when_old, held))
         if self._rules.is_leaving and self._me in self._contents.key_holders.writers():
             # Uploads skip superseded versions, so the history may exist only on nodes that are leaving.
             kept += self._history(newest)

@@ -67,8 +67,8 @@ class Successors:
             return self._awaits_stated_successors(end)
         if self._awaits_new_shards(end):
             return True
-        is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_counted_out(end))
-        if not (is_renamed or catalog.is_counted_out(end)):
+        is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_rotated_out(end))
+        if not (is_renamed or catalog.is_rotated_out(end)):
             return False
         if self._awaits(self._group(end.root if is_renamed else end.series), end, is_renamed=is_renamed):
             return True
@@ -195,7 +195,7 @@ class Successors:
     def _expired_later(self, other: Record, end: Record) -> bool:
         if other.origin != end.origin or not (end.withdrawn and other.withdrawn):
             return False
-        return other.life.published_at > end.life.published_at and self._catalog.is_counted_out(other)
+        return other.life.published_at > end.life.published_at and self._catalog.is_rotated_out(other)
 
     def target(self, pointer: Record) -> Presence:
         """Return whether the bucket has a pointer's target; `NONE` if there is none that it will get."""

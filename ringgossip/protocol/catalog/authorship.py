@@ -623,7 +623,7 @@ class Authorship:
         if ours is None or ours.store != self._store or self.is_busy(ours.key):
             return []
         if rival.signer == ours.signer and self._had_ended(ours, rival):
-            series = rival.series if self._catalog.is_counted_out(rival) else 0
+            series = rival.series if self._catalog.is_rotated_out(rival) else 0
             end = Life(expired=self._catalog.unlisted(rival) is Unlisted.EXPIRED, renamed=rival.life.renamed)
             return self.withdraw(REPUBLICATION, ours.key, now, end._replace(series=series))
         if rival.withdrawn or ours.withdrawn or rival.root == ours.root:

@@ -308,7 +308,7 @@ class Choice:
 
     def _last_of_series(self, slot: Slot) -> Record | None:
         """Return the expired checkpoint of this name that we keep until we have a newer one."""
-        newest = next(filter(self._catalog.is_counted_out, self._in_play(slot)), None)
+        newest = next(filter(self._catalog.is_rotated_out, self._in_play(slot)), None)
         if newest is None or is_bundle(newest) or self._undo.is_set_aside(newest.key):
             return None
         held = self.readable(newest)
@@ -320,7 +320,7 @@ class Choice:
         if newest is None or not is_bundle(newest):
             return None, None
         if self._catalog.unlisted(newest) and not (
-            self._catalog.is_counted_out(newest) and self._catalog.is_unlisted(record.key)
+            self._catalog.is_rotated_out(newest) and self._catalog.is_unlisted(record.key)
         ):
             return None, None
         local = [self.readable(newest), *self._versions.held(newest.key)]

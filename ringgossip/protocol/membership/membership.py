@@ -608,7 +608,7 @@ class Membership:
     def measure_lag(self, now: float) -> None:
         """Note how late our timers fire. Call before `wake`."""
         if (due := self.next_wakeup()) <= now:
-            self._health.lag.woken(due, now)
+            self._health.lag.timer_fired(due, now)
 
     def wake(self, now: float) -> Out:
         """Run the timers that are due."""

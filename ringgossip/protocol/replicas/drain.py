@@ -51,7 +51,7 @@ from ringgossip.protocol.replicas.copies import (
     are_enough,
     useful_domains,
 )
-from ringgossip.protocol.replicas.earlier import is_replicated
+from ringgossip.protocol.replicas.earlier import is_replicated_when_old
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.handover import Handover
 from ringgossip.protocol.replicas.older_versions import OlderVersions
@@ -395,7 +395,7 @@ class Drain:
             return True
         if self._context.endings.ended(record) or self._context.endings.is_outlived(record):
             return self._is_own(record) or not self._context.flags.is_pinned(record.key)
-        if record != newest and record.sequence == newest.sequence and not is_replicated(record):
+        if record != newest and record.sequence == newest.sequence and not is_replicated_when_old(record):
             return True  # Its author has signed another version with this sequence.
         if record.sequence <= self._older_versions.ended_at(newest):
             return True  # Its name ended, and was published again.
@@ -413,7 +413,7 @@ class Drain:
             has_later = self._placement.held_sequence(record.key) > record.sequence
             if item.is_exact or not has_later:
                 return False
-        is_history = item.is_exact and not is_replicated(record)
+        is_history = item.is_exact and not is_replicated_when_old(record)
         is_outnumbered = is_history and self._older_versions.is_outnumbered(record)
         if is_outnumbered and not self._placement.is_of_last_whole_save(record):
             return False
@@ -421,7 +421,7 @@ class Drain:
 
     def _update_exactness(self, item: _Item) -> None:
         """Start over with a version if it turns out that no later one can stand in for it."""
-        if item.is_exact or not is_replicated(item.record):
+        if item.is_exact or not is_replicated_when_old(item.record):
             return
         is_kept = self._context.versions.claims_on(item.record) & (Claim.NEWEST | Claim.PREDECESSOR)
         if is_kept and self._guard.needs_exact(item.record):
@@ -445,7 +445,11 @@ class Drain:
         does not report them as lacking copies: the data that they name has items of its own.
         """
         claims = self._context.versions.claims_on(item.record)
-        if Claim.LAST_VERSIONS not in claims or Claim.PREDECESSOR in claims or is_replicated(item.record):
+        if (
+            Claim.LAST_VERSIONS not in claims
+            or Claim.PREDECESSOR in claims
+            or is_replicated_when_old(item.record)
+        ):
             return False
         newest = self._context.catalog.get(item.record.key) or item.record
         return any(
@@ -746,7 +750,7 @@ class Drain:
         if not self._is_earlier(item):
             return placement.offer_to(peer, record, insist=True, priority="critical")
         # A peer keeps an old version of a model only if it also holds the newest, so offer that first.
-        newest = None if is_replicated(record) else self._context.catalog.get(record.key)
+        newest = None if is_replicated_when_old(record) else self._context.catalog.get(record.key)
         out = [] if newest is None else placement.offer_to(peer, newest, insist=True)
         return out + self._context.unsent.say(peer, EarlierOffer(record.packed, needed=True))
 

@@ -86,8 +86,11 @@ class _Queue:
         return next(iter(self.records))
 
 
-def _version(record: Record) -> str:
-    """Return a version's key in `_had`. It has the hash, as an author restored from backup reuses numbers."""
+def _removal_key(record: Record) -> str:
+    """Return a version's key in `_removal_reasons`.
+
+    It has the hash, because an author that is restored from a backup reuses sequence numbers.
+    """
     return f"{record.sequence} {record.root[:8].hex()}"
 
 
@@ -95,7 +98,7 @@ def _is_database(record: Record) -> bool:
     return KINDS[record.kind].has_games and not record.is_jsonl
 
 
-def is_replicated(record: Record) -> bool:
+def is_replicated_when_old(record: Record) -> bool:
     """Return whether a version may still need copies when it is not the newest.
 
     That is so for growing (`live`) files, such as logs and databases, and for offloaded ones. An ordinary
@@ -120,7 +123,7 @@ class EarlierVersions:
         self._me = context.membership.me
         self._catalog = context.catalog
         self._membership = context.membership
-        self._unsent = context.unsent
+        self._outbox = context.unsent
         self._rules = context.rules
         self._versions = context.versions
         self._endings = context.endings
@@ -131,12 +134,13 @@ class EarlierVersions:
         self._guard = guard
         self._eviction = eviction
         self._awaiting = awaiting
-        self._had = flag_rows.removed_versions(flags)  # artifact -> `_version` -> why we removed it
+        # artifact -> `_removal_key` -> why we removed it
+        self._removal_reasons = flag_rows.removed_versions(flags)
         self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
         self._answers: dict[bytes, _Answers] = {}  # by `entry_of`, the bytes that name a version in messages
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
-        self._below: list[Short] = []  # the versions that had too few copies in the last round
+        self._under_replicated: list[Short] = []  # the versions that had too few copies in the last round
         self._offer_at = self._renew_at = NEVER
 
     # --- offering ---------------------------------------------------------------------------------
@@ -157,7 +161,9 @@ class EarlierVersions:
     def _advance_hand_over(self, record: Record, newest: Record, now: float) -> Out:
         """Begin to remove our copy if enough other nodes hold it; otherwise offer it to them."""
         removal = RemoveCopy(record, Cause.NO_ROOM, "another node has its deleted games now")
-        return self._eviction.release(removal, now) or self._offer(record, newest, self._wanted(record), now)
+        return self._eviction.release(removal, now) or self._offer(
+            record, newest, self._copies_wanted(record), now
+        )
 
     def _end_hand_overs(self, key: ArtifactKey) -> Out:
         """Clear the marks of `hand_over` for the versions of an artifact that are no longer here."""
@@ -190,7 +196,7 @@ class EarlierVersions:
         pairs = ((record, self._catalog.get(record.key)) for record in needed)
         return [(record, newest) for record, newest in pairs if newest and not self._catalog.unlisted(newest)]
 
-    def _places(self, record: Record) -> dict[object, None]:
+    def _failure_domains(self, record: Record) -> dict[object, None]:
         """Return the other failure domains that have a version's data. The author's copy is ignored.
 
         A node's `place` is its failure domain: nodes that share a disk have the same one. The cluster's
@@ -199,11 +205,11 @@ class EarlierVersions:
         answers = self._answers.get(entry_of(record), _Answers())
         peers = self._placement.living([*self._replica_map.holders(record), *answers.covered])
         holders = filter(None, map(self._rules.candidate, peers))
-        places: dict[object, None] = {node.place: None for node in holders if node.name != record.origin}
-        places.pop(self._rules.myself().place, None)
-        return places | ({BUCKET: None} if self._placement.bucket.serves(record) else {})
+        domains: dict[object, None] = {node.place: None for node in holders if node.name != record.origin}
+        domains.pop(self._rules.myself().place, None)
+        return domains | ({BUCKET: None} if self._placement.bucket.serves(record) else {})
 
-    def _wanted(self, record: Record) -> int:
+    def _copies_wanted(self, record: Record) -> int:
         """Return how many other failure domains should hold a version. An author's copy does not count."""
         is_ours_counted = record.origin != self._rules.myself().name
         return max(1, self._rules.settings.copies_of(record.kind)) - is_ours_counted
@@ -211,12 +217,12 @@ class EarlierVersions:
     def _receivers(self, record: Record, newest: Record, now: float) -> list[Candidate]:
         """Return the members that could take a version and lack it, in the order in which they get offers."""
         answers = self._answers.get(entry_of(record), _Answers())
-        places = self._places(record)
+        domains = self._failure_domains(record)
         found = [
             node
             for node in self._placement.receivers(newest)
             if not self._replica_map.has_copy(node.peer, record)
-            if node.peer not in answers.covered and node.place not in places
+            if node.peer not in answers.covered and node.place not in domains
             if now >= answers.declined.get((node.peer, _NEEDED), now)
         ]
 
@@ -234,18 +240,18 @@ class EarlierVersions:
 
     def _offer(self, record: Record, newest: Record, copies: int, now: float) -> Out:
         """Offer a version to enough nodes to reach `copies` other disks, and to every possible collector."""
-        places = self._places(record)
+        domains = self._failure_domains(record)
         out: Out = []
         for node in self._receivers(record, newest, now):
             answers = self._answers.setdefault(entry_of(record), _Answers())
-            is_needed = len(places) < copies and node.place not in places
+            is_needed = len(domains) < copies and node.place not in domains
             might_collect = _is_database(record) and selects(node, record)
             if is_needed:
-                places[node.place] = None
+                domains[node.place] = None
             elif not might_collect or now < answers.declined.get((node.peer, _FOR_COLLECTOR), now):
                 continue
             answers.offered[node.peer] = is_needed
-            out += self._unsent.say(node.peer, EarlierOffer(record.packed, is_needed))
+            out += self._outbox.say(node.peer, EarlierOffer(record.packed, is_needed))
         return out
 
     def answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> None:
@@ -279,7 +285,7 @@ class EarlierVersions:
         entries = {entry_of(record) for record, _ in (*held, *last_saves)}
         self._answers = {entry: answers for entry, answers in self._answers.items() if entry in entries}
         self._offer_at = now + _INTERVAL if held or last_saves else NEVER
-        self._below = []
+        self._under_replicated = []
         out: Out = []
         separate = []  # earlier files of a name, which need copies of their own
         cleaned_up = []  # earlier states of the current database, which are offered only to collectors
@@ -295,13 +301,13 @@ class EarlierVersions:
         offered = 0
         for record, newest in (*last_saves, *separate):
             if self._is_responsible_for(record):
-                self._below += self._shortage(record)
+                self._under_replicated += self._shortage(record)
                 if offered < _MAX_OFFERS:
-                    copies = self._wanted(record) - len(self._awaiting.holders_of_earlier(record))
+                    copies = self._copies_wanted(record) - len(self._awaiting.holders_of_earlier(record))
                     offers = self._offer(record, newest, copies, now)
                     offered += bool(offers)
                     out += offers
-            if is_replicated(record):
+            if is_replicated_when_old(record):
                 out += self._release_if_ours(record, now)
         for record, newest in cleaned_up:
             if offered < _MAX_OFFERS and self._is_responsible_for(record):
@@ -323,7 +329,7 @@ class EarlierVersions:
         author = self._membership.peer_named(record.origin)
         if author is None or author == self._me or author not in self._placement.living([author]):
             return []
-        return self._unsent.say(author, Records((record.packed,)))
+        return self._outbox.say(author, Records((record.packed,)))
 
     def _is_responsible_for(self, record: Record) -> bool:
         """Return whether we have the lowest id among the living holders of a version."""
@@ -332,19 +338,21 @@ class EarlierVersions:
 
     def _shortage(self, record: Record) -> list[Short]:
         """Return one row for `below` if a version has too few copies, and none otherwise."""
-        places = self._places(record)
-        wanted = self._wanted(record)
+        domains = self._failure_domains(record)
+        wanted = self._copies_wanted(record)
         name = f"{record.key.text}@{record.sequence}"
-        return [Short(name, record.sequence, len(places), wanted, None, 0.0)] if len(places) < wanted else []
+        return (
+            [Short(name, record.sequence, len(domains), wanted, None, 0.0)] if len(domains) < wanted else []
+        )
 
     def below(self) -> list[Short]:
         """Return the earlier epochs that lacked copies in the last round."""
-        return self._below
+        return self._under_replicated
 
     def _release_if_ours(self, record: Record, now: float) -> Out:
         """Begin to remove our snapshot of a file that our program has recreated, once others hold it."""
         is_unused = self._versions.is_ours(record) and not self._versions.is_leased(record)
-        if not is_unused or len(self._places(record)) < self._wanted(record):
+        if not is_unused or len(self._failure_domains(record)) < self._copies_wanted(record):
             return []
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its file was begun again")
         return self._eviction.release(removal, now)
@@ -357,8 +365,9 @@ class EarlierVersions:
 
     def _why_removed(self, record: Record) -> int | None:
         """Return `_EVICTED` or `_REDUNDANT` if we once held this version and removed it; otherwise None."""
-        had = self._had.get(record.key, {})
-        return had.get(_version(record)) or had.get(str(record.sequence))  # Older releases stored no hash.
+        reasons = self._removal_reasons.get(record.key, {})
+        # Older releases stored no hash.
+        return reasons.get(_removal_key(record)) or reasons.get(str(record.sequence))
 
     def _is_covered(self, record: Record) -> bool:
         """Return whether we hold a version, or its games in another one."""
@@ -390,7 +399,7 @@ class EarlierVersions:
             code = "not_wanted"
         if not code:
             put_newest(self._unverified, record, None, _MAX_PENDING)
-        return self._unsent.say(sender, OfferAnswered(entry_of(record), code)), not code
+        return self._outbox.say(sender, OfferAnswered(entry_of(record), code)), not code
 
     def awaits(self, record: Record) -> bool:
         """Return whether we have accepted an offer of this record, and wait for its signature check."""
@@ -428,7 +437,7 @@ class EarlierVersions:
         """Handle a complete version: the artifact's next download can begin."""
         if (queue := self._fetching.get(record.key)) is not None:
             self._renew_at = now
-            if queue.first == record and not is_replicated(record):
+            if queue.first == record and not is_replicated_when_old(record):
                 # Stop requesting this model. If `versions: N` no longer includes it, it is dropped on
                 # arrival, and would seem to be still missing.
                 queue.until = now
@@ -446,10 +455,10 @@ class EarlierVersions:
                 del self._fetching[key]
                 continue
             record = queue.first
-            self._versions.expect_predecessor(record, is_replicated(record))
+            self._versions.expect_predecessor(record, is_replicated_when_old(record))
             if self._gives_way(record):
                 continue
-            if is_replicated(record) and record != self._catalog.get(key):
+            if is_replicated_when_old(record) and record != self._catalog.get(key):
                 self._versions.lease(record, now, is_requested=False)
             out += self._older_versions.fetch(record, now, lease=False)
         self._renew_at = now + _RENEW if self._fetching else NEVER
@@ -494,28 +503,31 @@ class EarlierVersions:
         """Persist why we removed an earlier version, so that it is not fetched again."""
         record = removal.record
         newest = self._catalog.get(record.key)
-        if newest is None or self._catalog.unlisted(newest) or not is_replicated(record):
+        if newest is None or self._catalog.unlisted(newest) or not is_replicated_when_old(record):
             return []
         is_redundant = removal.cause is Cause.REDUNDANT
         is_contained = descent(record, newest) is Descent.CONTINUES and not deleted_between(record, newest)
         if is_contained and not is_redundant:
             return []
         why = _REDUNDANT if is_redundant else _EVICTED
-        had = self._had.setdefault(record.key, {})
-        had[_version(record)] = why
-        oldest = [next(iter(had))] if len(had) > _MAX_PENDING else []
-        return [flag_rows.store_removed(record.key, _version(record), why), *self._forget(record.key, oldest)]
+        reasons = self._removal_reasons.setdefault(record.key, {})
+        reasons[_removal_key(record)] = why
+        oldest = [next(iter(reasons))] if len(reasons) > _MAX_PENDING else []
+        return [
+            flag_rows.store_removed(record.key, _removal_key(record), why),
+            *self._forget(record.key, oldest),
+        ]
 
     def ended(self, key: ArtifactKey) -> Out:
         """Forget an artifact that is no longer listed."""
-        out = self._forget(key, list(self._had.get(key, ())))
-        self._had.pop(key, None)
+        out = self._forget(key, list(self._removal_reasons.get(key, ())))
+        self._removal_reasons.pop(key, None)
         return out
 
     def _forget(self, key: ArtifactKey, versions: list[str]) -> Out:
         """Forget that we removed these versions. Storing the reason 0 deletes the persisted flag."""
         for version in versions:
-            del self._had[key][version]
+            del self._removal_reasons[key][version]
         return [flag_rows.store_removed(key, version, reason=0) for version in versions]
 
     # --- time -------------------------------------------------------------------------------------

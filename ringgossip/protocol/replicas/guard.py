@@ -203,10 +203,10 @@ class Guard:
         """Return whether these are the expired sidecars of a checkpoint that is here, or still arriving.
 
         Sidecars are small files that accompany a checkpoint, published as one *bundle*. They stay with it if
-        later checkpoints made them expire (`is_counted_out`), but not if they expired by age.
+        later checkpoints made them expire (`is_rotated_out`), but not if they expired by age.
         """
         newest = self._catalog.get(record.key) if is_bundle(record) else None
-        if newest is None or not self._catalog.is_counted_out(newest):
+        if newest is None or not self._catalog.is_rotated_out(newest):
             return False
         subject = record.key._replace(name=subject_of(record.name))
         is_arriving = any(partial.key == subject for partial, _ in self._inventory.partial.values())

@@ -42,7 +42,7 @@ class LastCheckpoints:
     def is_last_of_series(self, record: Record) -> bool:
         """Return whether `newest: N` or a mirror has expired a replica, and nothing here replaces it yet."""
         newest = self._catalog.get(record.key)
-        if not record.series or newest is None or not self._catalog.is_counted_out(newest):
+        if not record.series or newest is None or not self._catalog.is_rotated_out(newest):
             return False  # Neither `newest: N` nor a mirror has expired it.
         if 0 < newest.expires_at <= self._catalog.expired_until or newest.life.renamed:
             return False  # It has expired by age as well, or has another name now.
@@ -50,28 +50,28 @@ class LastCheckpoints:
             return False
         return not self._is_replaced(record, newest)
 
-    def _is_replaced(self, record: Record, end: Record) -> bool:
+    def _is_replaced(self, record: Record, newest: Record) -> bool:
         """Return whether we hold a complete checkpoint that replaces `record`.
 
-        `end` is the newest record of its name, usually the withdrawal by which the author expired it. In a
+        `newest` is the newest record of its name, usually the withdrawal by which the author expired it. In a
         withdrawal, `life.partners` names the *successors*: the files that replace the deleted one. Those are
         tried first, but any later checkpoint of the series will do too.
         """
-        names_successors = end.withdrawn and end.life.partners
+        names_successors = newest.withdrawn and newest.life.partners
         if names_successors:
-            replacements = self._replacements(record, end)
-            if not replacements or self._has_other_ranks(record, replacements[0]):
+            replacements = self._replacements(record, newest)
+            if not replacements or self._ranks_allow_replacing(record, replacements[0]):
                 return bool(replacements)
             # The replacement lacks another rank's files, but a different checkpoint may be complete.
             return bool(self._later_in_series(record, skip=()))
-        if self._may_await_successors(record, end):
+        if self._may_await_successors(record, newest):
             return False
         if self._later_in_series(record, skip=()):
             return True
-        ended_outside_series = end.life.expired and end.series != record.series  # See `_is_later_save`.
+        ended_outside_series = newest.life.expired and newest.series != record.series  # See `_is_later_save`.
         return ended_outside_series and any(map(partial(_is_later_save, record), self._inventory.versions()))
 
-    def _has_other_ranks(self, record: Record, successor: Record) -> bool:
+    def _ranks_allow_replacing(self, record: Record, successor: Record) -> bool:
         """Return whether we hold enough of the other ranks' files for `successor` to replace `record`.
 
         We hold both ranks' files of `step-100/`, but only rank 0's of `step-200/`. Removing rank 0's old file
@@ -99,13 +99,15 @@ class LastCheckpoints:
         is_awaited = self._rules.awaits(newest) and not self._versions.is_ours(newest)
         return self._inventory.holds(newest) or not is_awaited
 
-    def _replacements(self, record: Record, end: Record) -> list[Record]:
+    def _replacements(self, record: Record, withdrawal: Record) -> list[Record]:
         """Return some files of a complete save here that replaces `record`; empty if there is no such save.
 
-        The successors that the withdrawal `end` names are tried first, then the rest of the series. Checking
+        The successors that the `withdrawal` names are tried first, then the rest of the series. Checking
         a save visits all its files, and thousands of withdrawals may name it, so the last result is cached.
         """
-        successors = [self._catalog.get(end.key._replace(name=name)) for name in partners_of(end)]
+        successors = [
+            self._catalog.get(withdrawal.key._replace(name=name)) for name in partners_of(withdrawal)
+        ]
         inputs = (successors, record.series, record.life.published_at, self._inventory.additions)
         is_cached = (
             inputs == self._cached_for
@@ -117,16 +119,16 @@ class LastCheckpoints:
         if not is_cached:
             self._cached_for = inputs
             # Each later call checks that the cached files are still here, so keep only a few of a large save.
-            self._named = self._named_save(end)[: len(successors)]
-            self._later = [] if self._named else self._later_in_series(record, skip=partners_of(end))
+            self._named = self._named_save(withdrawal)[: len(successors)]
+            self._later = [] if self._named else self._later_in_series(record, skip=partners_of(withdrawal))
         return self._named or self._later
 
-    def _named_save(self, end: Record) -> list[Record]:
+    def _named_save(self, withdrawal: Record) -> list[Record]:
         """Return the files of the save that a withdrawal names as its successor; none unless all are here."""
         # `save_of` returns the version that it chooses for the name, and then all that this depends on. It
         # chooses a withdrawal only once all its successors are here.
-        save = self._whole_saves(end.key).save_of(end.name)
-        return [file for file in save if not file.withdrawn] if save[:1] == [end] else []
+        save = self._whole_saves(withdrawal.key).save_of(withdrawal.name)
+        return [file for file in save if not file.withdrawn] if save[:1] == [withdrawal] else []
 
     def _later_in_series(self, record: Record, skip: Collection[str]) -> list[Record]:
         """Return a list of one later checkpoint whose save and step folder are complete here; else empty.
@@ -139,24 +141,24 @@ class LastCheckpoints:
             if (
                 other.name not in skip
                 and self._succeeds(other, record)
-                and self._has_other_ranks(record, other)
+                and self._ranks_allow_replacing(record, other)
             ):
                 whole = choices.setdefault(other.origin, self._whole_saves(other.key))
                 if not other.life.partners or whole.choose(other.name):
                     return [other]
         return []
 
-    def _may_await_successors(self, record: Record, end: Record) -> bool:
+    def _may_await_successors(self, record: Record, newest: Record) -> bool:
         """Return whether we may still be downloading the checkpoint that replaces `record`'s deleted folder.
 
-        An author on release 0.6.0 names no successors in the withdrawal `end`. It only says that a whole
+        An author on release 0.6.0 names no successors in the withdrawal `newest`. It only says that a whole
         folder was deleted (`life.folder_length`). So we wait for any other file that it published before.
         """
         arriving = (other for other, _ in self._inventory.partial.values() if other.origin == record.origin)
         is_earlier = (
-            other.life.published_at < end.life.published_at for other in arriving if other != record
+            other.life.published_at < newest.life.published_at for other in arriving if other != record
         )
-        return bool(end.life.folder_length) and any(is_earlier)
+        return bool(newest.life.folder_length) and any(is_earlier)
 
     def _whole_saves(self, like: ArtifactKey) -> WholeSaves:
         """Return a `WholeSaves` that finds complete saves among our copies of `like`'s kind and author."""
@@ -200,8 +202,10 @@ class LastCheckpoints:
             return False
         # A later publication by the same author replaces `record` even if its file has an older time, unless
         # it is pinned, or has itself expired or been withdrawn.
-        is_since = other.origin == record.origin and other.life.published_at > record.life.published_at
-        if is_since and not other.life.pinned and not self._catalog.is_unlisted(other.key):
+        is_later_by_same_author = (
+            other.origin == record.origin and other.life.published_at > record.life.published_at
+        )
+        if is_later_by_same_author and not other.life.pinned and not self._catalog.is_unlisted(other.key):
             return True
         return position(other) > position(record)
 

@@ -64,7 +64,7 @@ class Stragglers:
         That is so if the checkpoint has expired by count, unless its author only renamed it.
         """
         wanted, newest = self._transfer.wanted(key), self._catalog.get(key)
-        is_over = newest is not None and self._catalog.is_counted_out(newest) and not newest.life.renamed
+        is_over = newest is not None and self._catalog.is_rotated_out(newest) and not newest.life.renamed
         out = self._transfer.ended(key, now)
         return out + self._transfer.discard(wanted.root) if wanted is not None and is_over else out
 

@@ -129,7 +129,7 @@ class Progress:
         out: Out = []
         if now < self.due:
             return out
-        self._lag.woken(self.due, now)
+        self._lag.timer_fired(self.due, now)
         news, self._news, self._announced_at, self.due = self._news, {}, now, NEVER
         for root, indices in news.items():
             known = self._elsewhere.get(root, {})

@@ -40,9 +40,9 @@ CRITICAL = PRIORITIES.index("critical")
 UPDATE_RANK = -1  # of a small update, before that of any kind
 _ORDINARY, _BACKUP = 1, 2  # the urgency levels that may starve; checkpoints have 0
 # Multiplier that makes the urgency dominate the sort key; it exceeds ranks times priorities.
-_WORDS = 2**32
+_LEVEL_STRIDE = 2**32
 _LOOKAHEAD = 32  # queue entries compared for rarity; small, as this runs for every chunk
-_SHARE = 8  # urgent bytes sent per byte of a starved request
+_URGENT_BYTES_PER_STARVED_BYTE = 8  # urgent bytes sent per byte of a starved request
 _MAX_PAUSE = 10.0  # seconds between two chunks, after which an upload is no longer shown
 
 
@@ -73,7 +73,7 @@ class Wanted:
     @property
     def order(self) -> int:
         """The sort key within a requester's queue: urgency, then kind, then priority."""
-        return self.level * _WORDS + self.rank * len(PRIORITIES) + CRITICAL - self.priority
+        return self.level * _LEVEL_STRIDE + self.rank * len(PRIORITIES) + CRITICAL - self.priority
 
     @property
     def level(self) -> int:
@@ -81,7 +81,7 @@ class Wanted:
         return self.drained or (_BACKUP if self.is_backup else int(self.rank > 0))
 
     @property
-    def share(self) -> float:
+    def priority_weight(self) -> float:
         """The relative share of the uplink for its priority."""
         return share_of(PRIORITIES[self.priority])
 
@@ -103,7 +103,7 @@ class Requester:
     granted: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
     runs: dict[tuple[int, int], list[Wanted]] = field(default_factory=dict)  # the runs among `granted`
     granted_bytes: int = 0
-    given: float = 0.0  # virtual time: bytes sent divided by share; the lowest goes next
+    virtual_time: float = 0.0  # virtual time: bytes sent divided by share; the lowest goes next
     served_at: dict[int, float] = field(default_factory=dict)  # by level, of its last chunk in a regular turn
     # Its rate while chunks are in flight, which sizes the grants.
     meter: RateMeter = field(default_factory=lambda: RateMeter(0.05))
@@ -136,14 +136,15 @@ class UploadQueue:
         self._starving = starving
         self._weight_of = weight_of
         self._rng = rng
-        self._reached = 0.0  # virtual time of the requester served last
-        self._passed = {_ORDINARY: 0, _BACKUP: 0}  # by level, the more urgent bytes sent since its last chunk
+        self._virtual_clock = 0.0  # virtual time of the requester served last
+        # By level, the more urgent bytes sent since its last chunk.
+        self._bytes_sent_ahead = {_ORDINARY: 0, _BACKUP: 0}
         self._sent: dict[bytes, bytearray] = {}  # root -> how often each chunk was sent, at most 255
         self.again_at = NEVER  # when to call `take` again after it returned None, if no chunk finishes
 
     def join(self, requester: Requester) -> None:
         """Reactivate an idle requester. It gets no credit for idle time, which could starve others."""
-        requester.given = max(requester.given, self._reached)
+        requester.virtual_time = max(requester.virtual_time, self._virtual_clock)
 
     def take(
         self, ready: Sequence[Requester], now: float, rtt: float = 0.0
@@ -154,25 +155,25 @@ class UploadQueue:
         """
         self.again_at = NEVER
         level = min(requester.queue[0].level for requester in ready)
-        overtaken = self._overtaken(ready, _ORDINARY, now) or self._overtaken(ready, _BACKUP, now)
-        if overtaken is not None:
-            requester, place = overtaken
+        starved = self._find_starved(ready, _ORDINARY, now) or self._find_starved(ready, _BACKUP, now)
+        if starved is not None:
+            requester, position = starved
         elif self._limit.allows(level, now, max(rtt, *(requester.rtt for requester in ready))):
             first = [requester for requester in ready if requester.queue[0].level == level]
             # In a drain, two half copies save nothing, so serve one peer at a time.
-            requester, place = (
+            requester, position = (
                 (min(first, key=lambda requester: requester.peer), 0) if level < 0 else self._fairest(first)
             )
-            if level in self._passed:
+            if level in self._bytes_sent_ahead:
                 requester.served_at[level] = now
         else:
             self.again_at = self._limit.again_at
             return None
-        return requester, requester.queue.pop(place)
+        return requester, requester.queue.pop(position)
 
     def take_followers(self, requester: Requester, first: Wanted, limit: int) -> list[Wanted]:
         """Remove and return up to `limit` queued chunks that form a run with the chunk just taken."""
-        if self._passed.get(first.level):
+        if self._bytes_sent_ahead.get(first.level):
             return []  # A starved request has earned only one chunk.
         queue, sent = requester.queue, self._sent.get(first.root)
 
@@ -195,45 +196,50 @@ class UploadQueue:
         del queue[start : start + len(followers)]
         return followers
 
-    def _overtaken(self, ready: Sequence[Requester], level: int, now: float) -> tuple[Requester, int] | None:
+    def _find_starved(
+        self, ready: Sequence[Requester], level: int, now: float
+    ) -> tuple[Requester, int] | None:
         """Return a requester that is starved at this level, and the queue position of its next such chunk."""
-        if not self._passed[level]:
+        if not self._bytes_sent_ahead[level]:
             return None
         found = None
         for requester in ready:
             queue = requester.queue
-            if queue[-1].level < level or (found is not None and found[0].given <= requester.given):
+            if queue[-1].level < level or (
+                found is not None and found[0].virtual_time <= requester.virtual_time
+            ):
                 continue
-            place = bisect_left(queue, level, key=attrgetter("level"))
-            wanted = queue[place]
+            position = bisect_left(queue, level, key=attrgetter("level"))
+            wanted = queue[position]
             waited = now - max(wanted.asked_at, requester.served_at.get(level, 0.0))
-            is_earned = self._passed[level] >= _SHARE * wanted.length
+            is_earned = self._bytes_sent_ahead[level] >= _URGENT_BYTES_PER_STARVED_BYTE * wanted.length
             if wanted.level == level and waited >= self._starving and is_earned:
-                found = requester, place
+                found = requester, position
         return found
 
     def _fairest(self, requesters: Sequence[Requester]) -> tuple[Requester, int]:
         """Return the next of these equally urgent requesters, and the queue position of its chunk."""
         if len(requesters) == 1:
             return requesters[0], self._rarest(requesters[0].queue)[1]
-        least = min(requester.given for requester in requesters)
-        level = [
+        least = min(requester.virtual_time for requester in requesters)
+        tied = [
             requester
             for requester in requesters
-            if requester.given == least or requester.given - self._cost(requester, requester.queue[0]) < least
+            if requester.virtual_time == least
+            or requester.virtual_time - self._cost(requester, requester.queue[0]) < least
         ]
-        start = self._rng.getrandbits(16) * len(level) >> 16 if len(level) > 1 else 0
-        best, place, fewest = level[start], 0, 256
-        for requester in (*level[start:], *level[:start]):
+        start = self._rng.getrandbits(16) * len(tied) >> 16 if len(tied) > 1 else 0
+        best, position, fewest = tied[start], 0, 256
+        for requester in (*tied[start:], *tied[:start]):
             times, rarest = self._rarest(requester.queue)
             if times < fewest:
-                fewest, best, place = times, requester, rarest
+                fewest, best, position = times, requester, rarest
             if not times:
                 break
-        return best, place
+        return best, position
 
     def _cost(self, requester: Requester, wanted: Wanted) -> float:
-        return wanted.length / (wanted.share * self._weight_of(requester.peer))
+        return wanted.length / (wanted.priority_weight * self._weight_of(requester.peer))
 
     def _rarest(self, queue: Sequence[Wanted]) -> tuple[int, int]:
         """Return the send count and queue position of the least-sent chunk near the head of the queue.
@@ -245,29 +251,34 @@ class UploadQueue:
         if sent is None:
             return 0, 0
         fewest, best = sent[first.index], 0
-        for place in range(1, min(_LOOKAHEAD, len(queue))):
+        for position in range(1, min(_LOOKAHEAD, len(queue))):
             if not fewest:
                 break
-            wanted = queue[place]
+            wanted = queue[position]
             if wanted.root == first.root and wanted.order == first.order and sent[wanted.index] < fewest:
-                fewest, best = sent[wanted.index], place
+                fewest, best = sent[wanted.index], position
         return fewest, best
 
     def granted(
-        self, requester: Requester, run: Sequence[Wanted], chunks: int | None, now: float, share: float = 1.0
+        self,
+        requester: Requester,
+        run: Sequence[Wanted],
+        chunks: int | None,
+        now: float,
+        compression_ratio: float = 1.0,
     ) -> None:
         """Account for a granted body of one or more chunks.
 
-        `share` is its expected compression ratio. `chunks` is its content's chunk count if peers have
-        registered interest in it, otherwise None.
+        `compression_ratio` is its expected size on the wire, divided by its length. `chunks` is its content's
+        chunk count if peers have registered interest in it, otherwise None.
         """
         first, length = run[0], sum(wanted.length for wanted in run)
         self._limit.granted((requester.peer, first.request, first.index), length, first.level, now)
-        for level, passed in self._passed.items():
+        for level, passed in self._bytes_sent_ahead.items():
             if first.level <= level:
-                self._passed[level] = passed + length if first.level < level else 0
-        self._reached = max(self._reached, requester.given)
-        requester.given += share * self._cost(requester, first) * (length / first.length)
+                self._bytes_sent_ahead[level] = passed + length if first.level < level else 0
+        self._virtual_clock = max(self._virtual_clock, requester.virtual_time)
+        requester.virtual_time += compression_ratio * self._cost(requester, first) * (length / first.length)
         if chunks is not None:
             sent = self._sent.get(first.root)
             if sent is None:

@@ -70,7 +70,7 @@ class DatabaseReader:
         earlier = b"" if last is None or not rules.has_games else self._sample_of(last)
         # Other content than the last version's must be compared with it, which takes a snapshot.
         if known is not None and (last is None or last.root == known.root):
-            place = self._unsigned.held(known.root, path, None)
+            place = self._unsigned.find_and_reserve(known.root, path, None)
             if place is not None:
                 self._live.open_source(place)
                 self._rows.remember_state(rules, path, fingerprint, state)

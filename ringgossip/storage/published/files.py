@@ -65,7 +65,7 @@ class FileReader:
         try:
             last = self._rows.last(rules, path)
             if last is not None and last.signature == before.pack():
-                place = self._unsigned.held(last.root, path, before)
+                place = self._unsigned.find_and_reserve(last.root, path, before)
                 if place is not None:
                     handle.close()
                     return SourceRead(place, last, known=True)

@@ -49,7 +49,7 @@ class FolderReader:
             listing, signatures = list_folder(top, rules.chunk_size)
             before = combine_signatures(top, listing, signatures)
             known = self._rows.known(rules, top, before.pack())
-            place = None if known is None else self._unsigned.held(known.root, top, before)
+            place = None if known is None else self._unsigned.find_and_reserve(known.root, top, before)
             if known is not None and place is not None:
                 return SourceRead(place, known, known=True)
             unchanged, overwritten = self._unchanged(rules, top, listing, signatures)

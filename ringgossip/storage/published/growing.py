@@ -52,7 +52,9 @@ class GrowingReader:
             evidence = Evidence.SAMPLES if source.is_sampled else evidence
             state = to_store(found, evidence)
             place = (
-                self._unsigned.held(before.root, path, None) if before and source.has_no_new_line else None
+                self._unsigned.find_and_reserve(before.root, path, None)
+                if before and source.has_no_new_line
+                else None
             )
             if before and place:
                 if state != before.signature:

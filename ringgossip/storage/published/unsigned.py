@@ -25,11 +25,11 @@ from ringgossip.storage.index import tables
 from ringgossip.storage.published.prepared import Prepared, Progress, SourceRead
 from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
 
-_PENDING: Final = 4096  # maximum number of sources prepared but not yet signed
+_MAX_WAITING: Final = 4096  # maximum number of sources prepared but not yet signed
 
 
 @dataclass(slots=True)
-class Waiting:
+class UnsignedContent:
     """One content of a name that waits for its record."""
 
     place: Place
@@ -45,22 +45,22 @@ class Unsigned:
     def __init__(self, *, holdings: Holdings, live: LiveDatabases) -> None:
         self._holdings = holdings
         self._live = live
-        self._waiting: OrderedDict[tuple[str, str, bytes], Waiting] = OrderedDict()
+        self._waiting: OrderedDict[tuple[str, str, bytes], UnsignedContent] = OrderedDict()
         # By thread id, the place that the thread is preparing and has not added to `_waiting` yet.
-        self._in_hand: dict[int, Place] = {}
+        self._reserved_by_thread: dict[int, Place] = {}
         self._lock = Lock()
-        holdings.table.is_prepared = self._is_prepared
+        holdings.table.is_prepared = self._is_reserved_snapshot
 
-    def _is_prepared(self, place: Place) -> bool:
+    def _is_reserved_snapshot(self, place: Place) -> bool:
         """Equal databases share a snapshot, whose other versions may be dropped before ours is signed."""
         if place.kind is not PlaceKind.SNAPSHOT:
             return False
-        is_in_hand = place in list(self._in_hand.values())  # It moves from here to `_waiting`.
-        return is_in_hand or any(waiting.place is place for waiting in list(self._waiting.values()))
+        is_being_read = place in list(self._reserved_by_thread.values())  # It moves from here to `_waiting`.
+        return is_being_read or any(waiting.place is place for waiting in list(self._waiting.values()))
 
     # --- while a source is read -------------------------------------------------------------------
 
-    def held(self, root: bytes, path: Path, signature: Signature | None) -> Place | None:
+    def find_and_reserve(self, root: bytes, path: Path, signature: Signature | None) -> Place | None:
         """Return the existing place of a source's content, whether stored or still waiting to be signed."""
         for place in self._holdings.table.places(root):
             if place.kind is not PlaceKind.USER:
@@ -70,7 +70,7 @@ class Unsigned:
             waiting = [entry.place for entry in self._waiting.values() if entry.place.root == root]
             for place in self._holdings.table.places(root) + waiting:
                 if _serves_source(place, path, signature):
-                    self._in_hand[get_ident()] = place
+                    self._reserved_by_thread[get_ident()] = place
                     return place
         return None
 
@@ -90,7 +90,7 @@ class Unsigned:
         manifest = snapshot.manifest
         if progress is not None:
             progress("snapshot", manifest.size, manifest.size)
-        place = self.held(manifest.root, path, None)
+        place = self.find_and_reserve(manifest.root, path, None)
         if place is not None:
             self._live.forget(snapshot)  # The source was written to, but its content is identical.
             self._live.open_source(place)
@@ -107,16 +107,16 @@ class Unsigned:
         return place
 
     def end_reading(self) -> None:
-        """Stop protecting the place that `held` has returned to this thread."""
+        """Stop protecting the place that `find_and_reserve` has returned to this thread."""
         with self._lock:
-            self._in_hand.pop(get_ident(), None)
+            self._reserved_by_thread.pop(get_ident(), None)
 
     # --- until it is signed -----------------------------------------------------------------------
 
-    def retain(self, kind: str, name: str, source: str, taken: SourceRead) -> list[Waiting]:
+    def retain(self, kind: str, name: str, source: str, taken: SourceRead) -> list[UnsignedContent]:
         """Retain a source until it is signed; return the entries that this displaces."""
         key = (kind, name, taken.place.root)
-        waiting = Waiting(taken.place, source, overwritten=taken.overwritten, sample=taken.sample)
+        waiting = UnsignedContent(taken.place, source, overwritten=taken.overwritten, sample=taken.sample)
         displaced = []
         with self._lock:
             earlier = self._waiting.pop(key, None)
@@ -125,11 +125,11 @@ class Unsigned:
                 waiting.overwritten |= earlier.overwritten
                 displaced.append(earlier)
             self._waiting[key] = waiting
-            while len(self._waiting) > _PENDING:
+            while len(self._waiting) > _MAX_WAITING:
                 displaced.append(self._waiting.popitem(last=False)[1])
         return displaced
 
-    def waiting_for(self, record: Record | Prepared) -> Waiting | None:
+    def waiting_for(self, record: Record | Prepared) -> UnsignedContent | None:
         """Return the prepared source that a record was signed for."""
         with self._lock:
             return self._waiting.get((record.kind, record.name, record.root))
@@ -150,14 +150,17 @@ class Unsigned:
         if waiting is not None:
             self.release(waiting.place)
 
-    def _is_being_prepared(self, place: Place) -> bool:
+    def _is_reserved(self, place: Place) -> bool:
         """The caller holds the lock."""
-        return place in (*(waiting.place for waiting in self._waiting.values()), *self._in_hand.values())
+        return place in (
+            *(waiting.place for waiting in self._waiting.values()),
+            *self._reserved_by_thread.values(),
+        )
 
     def release(self, place: Place) -> None:
         """Delete our copy unless a version or another preparation uses it."""
         with self._lock:
-            if self._is_being_prepared(place):
+            if self._is_reserved(place):
                 return
         if place in self._holdings.table.places(place.root):
             if place.kind is PlaceKind.SNAPSHOT and not place.records:
@@ -171,7 +174,7 @@ class Unsigned:
     def delete_private_copy(self, copy: Place) -> None:
         """Delete a private copy, unless a preparation uses it."""
         with self._lock:
-            is_removed = not self._is_being_prepared(copy) and self._holdings.table.remove_copy(copy)
+            is_removed = not self._is_reserved(copy) and self._holdings.table.remove_copy(copy)
         if is_removed:
             self._holdings.copies.delete(copy)
 

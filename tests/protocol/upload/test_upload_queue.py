@@ -61,7 +61,7 @@ def test_rare_chunk_advantage_is_at_most_one_chunk() -> None:
     a, b = requester(A, *range(32)), requester(B, *[0] * 32)
     for _ in range(40):
         serve(queue, [a, b], 1)
-        assert abs(a.given - b.given) <= CHUNK
+        assert abs(a.virtual_time - b.virtual_time) <= CHUNK
 
 
 def test_weights_hold_although_rare_chunks_go_first() -> None:
