@@ -288,7 +288,10 @@ class Catalog:
         return allows(signer.may, carrier.kind, name) and self._certificates.order_against(signer) is None
 
     def is_rotated_out(self, record: Record) -> bool:
-        """Return whether a record has expired by count. Those of 0.3.0 do not say so."""
+        """Return whether a file of a series was expired by its author's withdrawal, or by a cutoff.
+
+        That is how `newest: N` and mirrors rotate checkpoints. Records of 0.3.0 do not say so.
+        """
         if not record.series or self.unlisted(record) is not Unlisted.EXPIRED:
             return False
         return record.life.expired if record.withdrawn else self.cutoffs.is_cut_off(record)

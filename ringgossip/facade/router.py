@@ -1,4 +1,9 @@
-"""`SyncRouter`: which nodes may receive a kind, answered from the local peer's member list."""
+"""`SyncRouter`: which nodes may receive a kind, answered from the local peer's member list.
+
+This is a compatibility layer for programs written for RingRift's rsync-based sync daemon (the *older
+daemon*), and keeps that daemon's names and parameters. New programs do not need it, because peers choose
+their receivers themselves. See `docs/guides/migrate-from-the-sync-daemon.md`.
+"""
 
 import contextlib
 from collections.abc import Iterable
@@ -84,7 +89,11 @@ class SyncRouter:
         return [target.node_id for target in found]
 
     def update_training_active_nodes(self, active_nodes: Iterable[str]) -> None:
-        """Serve these nodes first, and no longer those that only earlier calls named."""
+        """Report which nodes are training now, so that they are served first.
+
+        Pass the complete set each time. A node that the previous call named, and this one does not, is
+        reported as having completed its training.
+        """
         peer, active = self._peer(), set(active_nodes)
         # Repeat the signal for all active nodes: a node that has restarted has forgotten it.
         for node in sorted(active | self._training):
@@ -93,10 +102,11 @@ class SyncRouter:
         self._training = active
 
     def wire_to_event_router(self, router: Any = None) -> None:
-        """Pass the events that `notify` takes from a program's bus to the peer. A second call does nothing.
+        """Forward events such as `TRAINING_STARTED` from your program's event bus to the local peer.
 
-        `router` needs `subscribe(event_type, callback)`; the default is that of the older daemon's programs.
-        For the other direction, see `SyncFacade.subscribe`.
+        `router` is that bus, and needs a method `subscribe(event_type, callback)`. The default is RingRift's
+        `app.coordination.event_router`; `UsageError` is raised if that cannot be imported. A second call with
+        the same bus does nothing. To receive the peer's events instead, see `SyncFacade.subscribe`.
         """
         self._signals.listen_to(usual_router() if router is None else router)
 

@@ -4,8 +4,8 @@ When the network is the bottleneck, an extra message is cheap and saves time. Wh
 and each wakeup takes time from the transfer and from the workers. Late timers reveal the second case. The
 peer then announces, requests and grants more chunks at once, and waits longer before it hedges a request.
 
-It does not while its chunks cross a long link. There the network is the bottleneck whatever the workers do,
-and a delay would add to round trips that are already long.
+A peer does not batch while its chunks cross a long link (one with a high round-trip time). There the network
+is the bottleneck whatever the workers do, and a delay would add to round trips that are already long.
 """
 
 from collections import deque
@@ -14,7 +14,8 @@ from ringgossip.protocol.core import NEVER
 
 _SAMPLES = 8
 _NORMAL_LAG = 0.005  # seconds; the normal wait for the GIL on an idle machine
-# Things may take this many times our lag longer, up to a second.
+# The allowance is this multiple of the measured lag, up to a second: 10 ms of lag give 0.24 s. The factor is
+# empirical, from a benchmark with many peers on few cores.
 _ALLOWANCE_PER_LAG, _MAX_ALLOWANCE = 24, 1.0
 _LONG_LINK_MEMORY = 10.0  # seconds after the last use of a long link until we batch again
 
@@ -32,7 +33,11 @@ class Lag:
 
     @property
     def pause(self) -> float:
-        """Seconds for which the driver may collect finished chunks. To uploads, that is a round trip."""
+        """Seconds for which the driver may collect finished chunks before it reports them.
+
+        Uploads learn that much later that a chunk was sent. So they treat the pause like a round-trip time,
+        and keep more bytes in flight.
+        """
         return self.slack / 4
 
     @property

@@ -82,7 +82,8 @@ class Breakers:
     def open_for(self, peer: PeerId, now: float) -> BreakerView | None:
         """Return the open breaker that blocks this peer longest, or None.
 
-        The bulk route is ignored, because chunks fall back to the link without it.
+        The breaker of the bulk connection, a separate connection for chunks, is ignored. While it is open,
+        chunks travel over the peer's ordinary link, so the peer is not blocked.
         """
         views = [
             view

@@ -65,6 +65,11 @@ class Members:
         return known[1]
 
     def _read_meta(self, member: Member) -> Candidate:
+        """Build a `Candidate` from a member's metadata.
+
+        `facts.abilities` is a set of words that the member advertises, such as `leaving` or `ranks:models`.
+        `membership/node_metadata.py` lists them.
+        """
         peer, facts = member.peer, member.facts
         disk = None
         if facts.disk_used is not None and facts.disk_free is not None:
@@ -87,9 +92,12 @@ class Members:
             refuses=dict(facts.refuses) | unknown_kinds(facts.abilities),
             zone=facts.zone,
             leaving=LEAVING in facts.abilities,
-            enrolled=JOINED not in facts.abilities,
+            enrolled=JOINED not in facts.abilities,  # `JOINED` marks a node that joined with a token.
+            # The kinds of which it may not want a version that other authors' versions have outranked.
             ranks=tuple(kind for kind in RANKED_KINDS if RANKS + kind in facts.abilities),
+            # The kinds for which it has reached a limit of its `keep:` setting.
             limits=tuple(kind for kind in KINDS if LIMITS + kind in facts.abilities),
+            # It has `keep:`, and a disk so full that other holders should keep the older versions.
             crowded=CROWDED in facts.abilities,
         )
 

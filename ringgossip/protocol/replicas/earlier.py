@@ -6,6 +6,10 @@ keep as a *predecessor*. The catalog names only the newest version, so ordinary 
 lost copy of the older one. Instead, the running holder with the lowest peer id offers it to other nodes, with
 its signed record.
 
+An *earlier* or *older* version is any but the newest. A predecessor is one that a node keeps for its data.
+`descent(earlier, later)` says how two versions relate. They are *separate* (`is_separate`) if they are
+different files that had the same name, like two epochs, so that each needs its own copies.
+
 These versions are offered until `copies` disks have them. Such an offer is marked as *needed*:
 
 - An earlier epoch.
@@ -123,17 +127,17 @@ class EarlierVersions:
         self._me = context.membership.me
         self._catalog = context.catalog
         self._membership = context.membership
-        self._outbox = context.unsent
+        self._outbox = context.unsent  # sends a message, and first requests a link if there is none
         self._rules = context.rules
         self._versions = context.versions
-        self._endings = context.endings
+        self._endings = context.endings  # knows whether a version has expired or was withdrawn
         self._replica_map = context.replica_map
         self._placement = context.placement
         self._transfer = context.transfer
         self._older_versions = older_versions
-        self._guard = guard
+        self._guard = guard  # lists our copies that have data which the newest version may lack
         self._eviction = eviction
-        self._awaiting = awaiting
+        self._awaiting = awaiting  # knows the absent holders that may only be rebooting
         # artifact -> `_removal_key` -> why we removed it
         self._removal_reasons = flag_rows.removed_versions(flags)
         self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
@@ -159,7 +163,12 @@ class EarlierVersions:
         return [flag_rows.store_unsent_predecessor(record.key, record.sequence, is_held=True)]
 
     def _advance_hand_over(self, record: Record, newest: Record, now: float) -> Out:
-        """Begin to remove our copy if enough other nodes hold it; otherwise offer it to them."""
+        """Begin to remove our copy if enough other nodes hold it; otherwise offer it to them.
+
+        The disk need not be full. `Cause.NO_ROOM` selects the guard's rule for a copy that we hold only for
+        others: it may go once enough of them have promised to keep theirs. Unlike with `Cause.SURPLUS`,
+        `Eviction` also opens links to get those promises.
+        """
         removal = RemoveCopy(record, Cause.NO_ROOM, "another node has its deleted games now")
         return self._eviction.release(removal, now) or self._offer(
             record, newest, self._copies_wanted(record), now
@@ -191,6 +200,7 @@ class EarlierVersions:
         previous `model` fits the surviving `optimizer`, so it needs copies. A receiver keeps it as a previous
         version (`undo.py`).
         """
+        # `fallbacks` has the artifacts whose newest version no live member holds. Usually there are none.
         previous = self._versions.previous_versions() if self._placement.fallbacks else ()
         needed = filter(self._placement.is_of_last_whole_save, previous)
         pairs = ((record, self._catalog.get(record.key)) for record in needed)
@@ -303,6 +313,7 @@ class EarlierVersions:
             if self._is_responsible_for(record):
                 self._under_replicated += self._shortage(record)
                 if offered < _MAX_OFFERS:
+                    # Do not replace a holder yet that may only be rebooting.
                     copies = self._copies_wanted(record) - len(self._awaiting.holders_of_earlier(record))
                     offers = self._offer(record, newest, copies, now)
                     offered += bool(offers)
@@ -337,7 +348,10 @@ class EarlierVersions:
         return all(self._me <= peer for peer in holders)
 
     def _shortage(self, record: Record) -> list[Short]:
-        """Return one row for `below` if a version has too few copies, and none otherwise."""
+        """Return one row for `below` if a version has too few copies, and none otherwise.
+
+        The row's last two fields, quality and age, are not tracked for earlier versions.
+        """
         domains = self._failure_domains(record)
         wanted = self._copies_wanted(record)
         name = f"{record.key.text}@{record.sequence}"
@@ -346,7 +360,7 @@ class EarlierVersions:
         )
 
     def below(self) -> list[Short]:
-        """Return the earlier epochs that lacked copies in the last round."""
+        """Return the earlier versions that were below their wanted number of copies in the last round."""
         return self._under_replicated
 
     def _release_if_ours(self, record: Record, now: float) -> Out:
@@ -392,7 +406,7 @@ class EarlierVersions:
             # A sender that is shutting down relies on "present" as a copy. So decline if we are leaving too.
             code = "status" if self._rules.is_leaving else "present"
         elif record.sequence <= self._older_versions.ended_at(newest) or self._endings.is_outlived(record):
-            code = "expired"
+            code = "expired"  # The name was unlisted since, or this earlier file has passed its lifetime.
         elif is_needed or (self._rules.settings.collects and self.wants(record)):
             code = refusal
         else:
@@ -459,6 +473,7 @@ class EarlierVersions:
             if self._gives_way(record):
                 continue
             if is_replicated_when_old(record) and record != self._catalog.get(key):
+                # A lease keeps an older version for a while, so that it is not dropped as soon as it arrives.
                 self._versions.lease(record, now, is_requested=False)
             out += self._older_versions.fetch(record, now, lease=False)
         self._renew_at = now + _RENEW if self._fetching else NEVER

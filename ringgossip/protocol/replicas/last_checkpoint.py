@@ -12,6 +12,10 @@ files are still downloading, and leave the node with two halves. That takes two 
 - We have its whole *save*: the files that one program wrote together, such as a model and its optimizer. Each
   file's record names others of its save in `life.partners`. Readers use the same rule (`content/saves.py`).
 - If several machines (ranks) write one *step folder*, such as `step-200/`, we have the files of every rank.
+
+A name is *unlisted* once the catalog no longer offers it, for any reason. A *withdrawal* is a signed record
+without content that unlists a name. An author expires a checkpoint with a withdrawal that has `life.expired`.
+A name can also expire without one: by age, or because other authors have published enough later checkpoints.
 """
 
 from collections.abc import Collection
@@ -53,9 +57,9 @@ class LastCheckpoints:
     def _is_replaced(self, record: Record, newest: Record) -> bool:
         """Return whether we hold a complete checkpoint that replaces `record`.
 
-        `newest` is the newest record of its name, usually the withdrawal by which the author expired it. In a
-        withdrawal, `life.partners` names the *successors*: the files that replace the deleted one. Those are
-        tried first, but any later checkpoint of the series will do too.
+        `newest` is the newest record of its name, usually the withdrawal by which the author expired it. A
+        withdrawal belongs to no save, and uses `life.partners` for the *successors* instead: the files that
+        replace the deleted one. Those are tried first, but any later checkpoint of the series will do too.
         """
         names_successors = newest.withdrawn and newest.life.partners
         if names_successors:
@@ -72,11 +76,14 @@ class LastCheckpoints:
         return ended_outside_series and any(map(partial(_is_later_save, record), self._inventory.versions()))
 
     def _ranks_allow_replacing(self, record: Record, successor: Record) -> bool:
-        """Return whether we hold enough of the other ranks' files for `successor` to replace `record`.
+        """Return False if replacing `record` by `successor` would break up our complete step folder.
 
         We hold both ranks' files of `step-100/`, but only rank 0's of `step-200/`. Removing rank 0's old file
-        would leave no checkpoint that can be loaded, so the answer is False. It is True if `successor` is in
-        no step folder or in that of `record`, if its folder is complete here, or if the old one is not.
+        would leave no checkpoint that can be loaded. There is no such risk, and the answer is True, if:
+
+        - `successor` is in no step folder, or in the same one as `record`;
+        - the folder of `successor` is complete here; or
+        - the folder of `record` is incomplete here anyway.
         """
         steps = self._catalog.steps
         step = steps.of(successor)
@@ -102,8 +109,8 @@ class LastCheckpoints:
     def _replacements(self, record: Record, withdrawal: Record) -> list[Record]:
         """Return some files of a complete save here that replaces `record`; empty if there is no such save.
 
-        The successors that the `withdrawal` names are tried first, then the rest of the series. Checking
-        a save visits all its files, and thousands of withdrawals may name it, so the last result is cached.
+        The successors that `withdrawal` names are tried first, then the rest of the series. Checking a
+        save visits all its files, and thousands of withdrawals may name it, so the last result is cached.
         """
         successors = [
             self._catalog.get(withdrawal.key._replace(name=name)) for name in partners_of(withdrawal)
@@ -125,8 +132,9 @@ class LastCheckpoints:
 
     def _named_save(self, withdrawal: Record) -> list[Record]:
         """Return the files of the save that a withdrawal names as its successor; none unless all are here."""
-        # `save_of` returns the version that it chooses for the name, and then all that this depends on. It
-        # chooses a withdrawal only once all its successors are here.
+        # `save_of` picks a version of the name, and returns it followed by the files that it depends on. It
+        # picks the withdrawal only if all its successors are here. Otherwise it picks our old copy, or
+        # nothing. So the first item tells whether the new save is complete, and the rest are its files.
         save = self._whole_saves(withdrawal.key).save_of(withdrawal.name)
         return [file for file in save if not file.withdrawn] if save[:1] == [withdrawal] else []
 
@@ -151,8 +159,9 @@ class LastCheckpoints:
     def _may_await_successors(self, record: Record, newest: Record) -> bool:
         """Return whether we may still be downloading the checkpoint that replaces `record`'s deleted folder.
 
-        An author on release 0.6.0 names no successors in the withdrawal `newest`. It only says that a whole
-        folder was deleted (`life.folder_length`). So we wait for any other file that it published before.
+        An author on release 0.6.0 names no successors in its withdrawal, `newest`. It only says that a whole
+        folder was deleted: `life.folder_length` is then the length of that folder's path, and otherwise 0. So
+        we wait while we download any other file that the author published before the withdrawal.
         """
         arriving = (other for other, _ in self._inventory.partial.values() if other.origin == record.origin)
         is_earlier = (
@@ -166,7 +175,10 @@ class LastCheckpoints:
         def versions(name: str) -> list[Record] | None:
             """Return a name's withdrawal, if any, and our copies, the latest first.
 
-            An empty list makes the save wait for this file. None does not: we are not going to download it.
+            Without either, the result tells `WholeSaves` how to treat the missing file:
+
+            - An empty list: we expect to download it, so its save is incomplete until then.
+            - None: this node does not want it, so its save can be complete without it.
             """
             key = like._replace(name=name)
             newest = self._catalog.get(key)
@@ -178,7 +190,10 @@ class LastCheckpoints:
         return WholeSaves(versions)
 
     def has_thinner_successor(self, record: Record) -> bool:
-        """Return whether we hold a later checkpoint of the series that lacks some files of this one."""
+        """Return whether we hold a later checkpoint of the series that lacks some files of this mirrored one.
+
+        Such a checkpoint is *thinner*: `step-200/` has only the weights, but `step-100/` the optimizer too.
+        """
         series = self._inventory.of_series(record.series) if is_mirrored(record) else ()
         return any(is_thinner(other, record) and position(other) > position(record) for other in series)
 

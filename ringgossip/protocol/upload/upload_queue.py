@@ -6,13 +6,19 @@ All requesters share one order:
    copies last. While a chunk is in flight, nothing less urgent is sent, because sharing the uplink would
    delay it.
 2. Fairness: the requester that has received least, relative to its weight and its request's priority. Twice
-   the share gets twice the bytes. Requesters within one chunk of the minimum count as tied.
+   the weight gets twice the bytes. Requesters within one chunk of the minimum count as tied.
 3. Rarity: the requester that wants the chunk that we have sent least often. The chunk is then available from
    more peers sooner, and peers have different chunks to exchange.
 4. Random choice. If all senders used the same order, the first requester would get the same chunk from
    several at once, and the last one would get none.
 
-To prevent starvation, requests that were passed over for `starving` seconds share up to a ninth of the bytes.
+To prevent starvation, requests that were passed over for `starving` seconds get up to a ninth of the bytes.
+
+The urgency is `Wanted.level`. Within one requester's queue, chunks of the same level are sorted by the `rank`
+of their artifact's kind, and then by the `priority` of their request. `Wanted.order` combines these three.
+
+A *run* is several adjacent chunks of one request that are sent as one body, to save system calls
+(`content/runs.py`).
 
 Sources: for 2, start-time fair queueing (Goyal, Vin, Cheng 1996). For 3, rarest first comes within two rounds
 of the lower bound of Mundinger, Weber, Weiss 2008, and random choice does not.
@@ -42,7 +48,7 @@ _ORDINARY, _BACKUP = 1, 2  # the urgency levels that may starve; checkpoints hav
 # Multiplier that makes the urgency dominate the sort key; it exceeds ranks times priorities.
 _LEVEL_STRIDE = 2**32
 _LOOKAHEAD = 32  # queue entries compared for rarity; small, as this runs for every chunk
-_URGENT_BYTES_PER_STARVED_BYTE = 8  # urgent bytes sent per byte of a starved request
+_URGENT_BYTES_PER_STARVED_BYTE = 8  # so starved requests get a ninth of the bytes
 _MAX_PAUSE = 10.0  # seconds between two chunks, after which an upload is no longer shown
 
 
@@ -62,8 +68,10 @@ class Wanted:
     base: bytes = b""  # hash of the requester's delta base for this chunk
     referred: int = 0  # how often the requester was redirected without success
     is_backup: bool = False  # The requester will hold it only for others.
-    is_awaited: bool = False  # It is of a live file, and a lasting node wants that.
-    alone: bool = False  # It was part of a run that could not be read.
+    # It is part of a growing file, such as a database, and the requester wants that file and is expected to
+    # stay in the cluster. A drain serves such chunks sooner.
+    is_awaited: bool = False
+    alone: bool = False  # It was part of a run that could not be read, so it is retried by itself.
 
     @property
     def may_join_run(self) -> bool:
@@ -82,7 +90,7 @@ class Wanted:
 
     @property
     def priority_weight(self) -> float:
-        """The relative share of the uplink for its priority."""
+        """The weight of its request's priority in fair queueing."""
         return share_of(PRIORITIES[self.priority])
 
 
@@ -96,22 +104,23 @@ class Requester:
     """A linked peer as a requester; `queue` is sorted in serving order."""
 
     peer: PeerId
-    pages: TokenBucket
-    bucket: TokenBucket
+    pages: TokenBucket  # limits the bytes of manifest pages (lists of chunk hashes) that it may request
+    bucket: TokenBucket  # its bandwidth limit
     queue: list[Wanted] = field(default_factory=list)
     # Chunks being sent to this peer: (request number, chunk index) -> (length in bytes, content root).
     granted: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
     runs: dict[tuple[int, int], list[Wanted]] = field(default_factory=dict)  # the runs among `granted`
     granted_bytes: int = 0
-    virtual_time: float = 0.0  # virtual time: bytes sent divided by share; the lowest goes next
+    virtual_time: float = 0.0  # bytes granted, divided by their weight; the lowest goes next
     served_at: dict[int, float] = field(default_factory=dict)  # by level, of its last chunk in a regular turn
     # Its rate while chunks are in flight, which sizes the grants.
     meter: RateMeter = field(default_factory=lambda: RateMeter(0.05))
     rtt: float = 0.0  # round-trip time without queueing, in seconds
     left_at: float = -NEVER  # when its last chunk was sent
     last_length: int = 0  # of that chunk
+    # The roots that it is downloading, and of which it wants us to announce new chunks. An ordered set.
     interests: dict[bytes, None] = field(default_factory=dict)
-    line: Line = field(default_factory=Line)
+    line: Line = field(default_factory=Line)  # its link's measured send rate; a slow link gets compression
     speed: LinkSpeed = field(default_factory=LinkSpeed)
     measured_at: float = 0.0  # the end of the last wait reported to `speed`
     # Its rate including pauses, for status displays.
@@ -136,8 +145,8 @@ class UploadQueue:
         self._starving = starving
         self._weight_of = weight_of
         self._rng = rng
-        self._virtual_clock = 0.0  # virtual time of the requester served last
-        # By level, the more urgent bytes sent since its last chunk.
+        self._virtual_clock = 0.0  # the highest virtual time at which a requester was served
+        # For each level that may starve: the bytes of more urgent levels granted since its last chunk.
         self._bytes_sent_ahead = {_ORDINARY: 0, _BACKUP: 0}
         self._sent: dict[bytes, bytearray] = {}  # root -> how often each chunk was sent, at most 255
         self.again_at = NEVER  # when to call `take` again after it returned None, if no chunk finishes
