@@ -109,6 +109,11 @@ install_s3_server() {  # each test process starts it on free loopback ports, wit
     echo "WEED_PROGRAM=$scratch/seaweedfs/bin/weed" >>"$variables"
 }
 
+install_baselines() {  # the programs that benchmarks compare with
+    conda_install litestream litestream=0.5.10
+    conda_install syncthing syncthing=2.0.15
+}
+
 released() {  # released VARIABLE VERSION COMMIT PACKAGE...
     local venv="$scratch/released-$2"
     git cat-file -e "$3" 2>/dev/null || fail "this clone lacks $2, which is commit $3: git fetch --unshallow"

@@ -21,8 +21,7 @@ from ringgossip.errors import RinggossipError
 from ringgossip.identity.authority import create_cluster, enroll
 
 _TICKS = os.sysconf("SC_CLK_TCK")
-# For rsyncd.conf: root's daemon would become `nobody`, and that of another user fails if these are set.
-RSYNC_ACCOUNT = "uid = 0\ngid = 0\n" if os.getuid() == 0 else ""
+_IN_NAMESPACE = "RINGGOSSIP_BENCHMARK_NAMESPACE"
 
 
 _ports = iter(random.sample(range(12_000, 32_000), 20_000))
@@ -60,15 +59,6 @@ def cpu_seconds(pid: int) -> float:
     for one in family(pid):
         with contextlib.suppress(OSError):
             total += sum(int(field) for field in _stat(one)[11:15])
-    return total / _TICKS
-
-
-def user_seconds(pid: int) -> float:
-    """Like `cpu_seconds`, without the time in the kernel."""
-    total = 0
-    for member in family(pid):
-        with contextlib.suppress(OSError):
-            total += sum(int(field) for field in _stat(member)[11:15:2])
     return total / _TICKS
 
 
@@ -128,9 +118,7 @@ def cluster(
     folder: Path,
     count: int,
     extra: str = "",
-    only_first: str = "",
     again: bool = False,
-    statuses: Sequence[str] = (),
     last_program: str = "",
     settle: float = 0.5 if "--quick" in sys.argv else 3.0,
     own: Sequence[str] = (),
@@ -142,9 +130,8 @@ def cluster(
 ) -> Iterator[list[RunningPeer]]:
     """Run a cluster of `count` peers and yield them once they all see each other.
 
-    - `extra`, `only_first`, `own`: YAML to append to every node.yaml, to the first, and per peer.
+    - `extra`, `own`: YAML to append to every node.yaml, and to that of each peer.
     - `again`: restart the peers that ran in this folder before, with their data.
-    - `statuses`: the `status:` address of each peer.
     - `last_program`: Python code to run in the last peer's process before the peer starts.
     - `settle`: seconds to wait before yielding. A self-check measures nothing, so it hardly waits.
     - `prefix`: the start of the names. With another one, new nodes join the cluster of this folder.
@@ -172,9 +159,7 @@ def cluster(
                 f"listen: 127.0.0.1:{port}\nseeds: ['127.0.0.1:{seed or ports[0]}']\n"
                 + (f"want: {want}\n" if want else "")
                 + extra
-                + (only_first if number == 0 else "")
                 + (own[number] if own else "")
-                + (f"status: {statuses[number]}\n" if statuses else "")
             )
             log = (folder / f"{name}.log").open("wb")
             program = command
@@ -252,11 +237,29 @@ def scratch(where: str | None) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format a table with the first column left-aligned and the others right-aligned."""
-    widths = [max(len(row[column]) for row in (head, *rows)) for column in range(len(head))]
-    lines = []
-    for row in (head, ["-" * width for width in widths], *rows):
-        cells = [row[0].ljust(widths[0]), *(cell.rjust(width) for cell, width in zip(row[1:], widths[1:]))]
-        lines.append("  ".join(cells).rstrip())
-    return "\n".join(lines)
+def allocated_bytes(folder: Path) -> int:
+    """Return the disk space that a folder takes, counting hard links once."""
+    blocks = {}
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                status = Path(parent, name).lstat()
+                blocks[status.st_ino] = status.st_blocks
+    return 512 * sum(blocks.values())
+
+
+def enter_namespace() -> bool:
+    """Restart this program in a network namespace that has only loopback; return whether it is in one."""
+    if os.environ.get(_IN_NAMESPACE):
+        return True
+    unshare = ["unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    with contextlib.suppress(FileNotFoundError):
+        if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode == 0:
+            os.execvpe(unshare[0], [*unshare, sys.executable, *sys.argv], os.environ | {_IN_NAMESPACE: "1"})
+    return False
+
+
+def loopback_bytes() -> int:
+    """Return the bytes that loopback has carried, with IP headers."""
+    counters = Path("/proc/net/dev").read_text().partition(" lo:")[2]
+    return int(counters.split()[0])

@@ -1,16 +1,20 @@
 """The baselines of the transfer benchmarks: rsync over ssh, and from a daemon, which encrypts nothing."""
 
 import contextlib
+import os
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from _cluster import RSYNC_ACCOUNT, free_port, wait_until
+from _cluster import free_port, wait_until
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests/helpers"))
 from sshd import AVAILABLE, Sshd
+
+# Root's daemon would become `nobody`, and that of another user fails if these are set.
+_ACCOUNT = "uid = 0\ngid = 0\n" if os.getuid() == 0 else ""
 
 
 @contextlib.contextmanager
@@ -30,7 +34,7 @@ def rsync_daemon(folder: Path) -> Iterator[tuple[int, str]]:
     config = folder / "rsyncd.conf"
     config.write_text(
         f"port = {port}\naddress = 127.0.0.1\nuse chroot = no\nlog file = /dev/null\n"
-        f"[files]\npath = {folder}\nread only = yes\n{RSYNC_ACCOUNT}"
+        f"[files]\npath = {folder}\nread only = yes\n{_ACCOUNT}"
     )
 
     def is_listening() -> bool:

@@ -21,7 +21,8 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from _cluster import cluster, random_file, resident_bytes, scratch, table
+from _cluster import cluster, random_file, resident_bytes, scratch
+from _report import table
 
 from ringgossip.config import load_config
 from ringgossip.content.archive import End, entry_for

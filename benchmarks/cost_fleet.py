@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure a trainer and its players, set up with the README's two commands and nothing else.
 
-python benchmarks/cost_fleet.py                 40 players, three rounds: 10 minutes
+python benchmarks/cost_fleet.py                 40 players, two rounds: 7 minutes
 python benchmarks/cost_fleet.py --players 10 --rounds 60 --seconds 60 --replace 1    an hour of churn
 python benchmarks/cost_fleet.py --quick         3 players: a self-check
 
@@ -34,8 +34,19 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Lock
 
-from _cluster import _connect, cpu_seconds, free_port, resident_bytes, scratch, table, wait_until
+from _cluster import (
+    _connect,
+    allocated_bytes,
+    cpu_seconds,
+    enter_namespace,
+    free_port,
+    loopback_bytes,
+    resident_bytes,
+    scratch,
+    wait_until,
+)
 from _games import add_games
+from _report import progress, skipped, table
 
 TRAINER = "start --mirror models=./checkpoints --deliver games=./games"
 PLAYER = "join @join.token --deliver models=./checkpoints --share games=./games"
@@ -70,12 +81,8 @@ class Machine:
             self._cpu = max(self._cpu, cpu_seconds(self.process.pid))
         return self._cpu
 
-    def resources(self) -> str:
-        """Return its MiB, threads and descriptors."""
-        threads, descriptors = (
-            len(list(Path(f"/proc/{self.process.pid}/{what}").iterdir())) for what in ("task", "fd")
-        )
-        return f"{resident_bytes(self.process.pid) >> 20}/{threads}/{descriptors}"
+    def memory(self) -> str:
+        return f"{resident_bytes(self.process.pid) >> 20} MiB"
 
     def kill(self) -> None:
         if self.process.poll() is None:
@@ -106,22 +113,6 @@ def games_in(path: Path) -> int:
             return database.execute("SELECT max(rowid) FROM games").fetchone()[0] or 0
     except sqlite3.OperationalError:  # It has not arrived yet.
         return 0
-
-
-def disk_bytes(folder: Path) -> int:
-    """Return the space that a folder takes, counting hard links once."""
-    blocks = {}
-    for parent, _, names in os.walk(folder):
-        for name in names:
-            with contextlib.suppress(FileNotFoundError):
-                status = Path(parent, name).lstat()
-                blocks[status.st_ino] = status.st_blocks
-    return 512 * sum(blocks.values())
-
-
-def loopback_bytes() -> int:
-    counters = Path("/proc/net/dev").read_text().partition(" lo:")[2]
-    return int(counters.split()[0])
 
 
 class Fleet:
@@ -230,30 +221,21 @@ class Fleet:
         games, lags = self._play(replaced)
         trainer_cpu, players_cpu, sent, grown = (new - old for new, old in zip(self._totals(), before))
         models = MODEL_BYTES * (len(self.running) + replaced)  # A new player gets both checkpoints.
-        stored = sum(disk_bytes(player.data) for player in self.running)
+        stored = sum(allocated_bytes(player.data) for player in self.running)
+        own = sum(player.size for player in self.running)
         return {
             "round": str(self._step),
-            "median lag": f"{statistics.median(lags):.1f} s",
-            "worst": f"{max(lags):.1f} s",
-            "CPU a game": f"{1000 * (trainer_cpu + players_cpu) / games:.0f} ms",
-            "trainer's": f"{1000 * trainer_cpu / games:.0f} ms",
-            "sent a byte": f"{max(0, sent - models) / max(1, grown):.1f}"
-            if self._options.in_namespace
-            else "-",
-            "disk": f"{stored / sum(player.size for player in self.running):.1f}",
-            "holders": f"{statistics.mean(self.holders()):.1f}",
-            "trainer MiB/threads/fds": self.trainer.resources(),
-            "oldest player": self.running[0].resources(),
+            "players replaced": str(replaced),
+            "median lag of a game": f"{statistics.median(lags):.1f} s",
+            "worst lag": f"{max(lags):.1f} s",
+            "CPU of all peers for one game": f"{1000 * (trainer_cpu + players_cpu) / games:.0f} ms",
+            "of that, on the trainer": f"{1000 * trainer_cpu / games:.0f} ms",
+            "bytes sent for a byte of games": f"{max(0, sent - models) / max(1, grown):.1f}",
+            "a player's data folder, in databases": f"{stored / own:.1f}",
+            "holders of a database, besides its author": f"{statistics.mean(self.holders()):.1f}",
+            "memory of the trainer": self.trainer.memory(),
+            "memory of the oldest player": self.running[0].memory(),
         }
-
-
-def enter_namespace() -> None:
-    """Restart in a network namespace, whose loopback carries only our traffic; return if that is denied."""
-    unshare = ["unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-    with contextlib.suppress(FileNotFoundError):
-        if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode == 0:
-            os.execvp(unshare[0], [*unshare, sys.executable, *sys.argv, "--in-namespace"])
-    print("skipped: counting the traffic needs a network namespace")
 
 
 def main() -> None:
@@ -262,15 +244,14 @@ def main() -> None:
     parser.add_argument("--players", type=int, default=40)
     parser.add_argument("--mb", type=float, default=20, help="of each of the first databases")
     parser.add_argument("--every", type=float, default=10, help="seconds between two games of a player")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=90, help="of a round")
     parser.add_argument("--replace", type=int, default=4, help="players in each later round")
-    parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     if "--quick" in sys.argv:
-        parser.set_defaults(players=3, mb=0.5, every=2, rounds=2, seconds=4, replace=1)
+        parser.set_defaults(players=3, mb=0.5, every=2, seconds=4, replace=1)
     options = parser.parse_args()
-    if not options.in_namespace:
-        enter_namespace()
+    if not enter_namespace():
+        skipped("without a network namespace, the bytes sent include those of other programs")
 
     with scratch(None) as folder, contextlib.ExitStack() as cleanup:
         fleet = Fleet(folder, options, cleanup)
@@ -281,11 +262,17 @@ def main() -> None:
         wait_until(lambda: min(fleet.holders()) >= copies, TIMEOUT, "the first copies", pause=0.5)
         if not options.quick:  # A backup copy may still be of the empty database, and follow a minute later.
             wait_until(fleet.are_replicas_current, TIMEOUT, "the backup copies", pause=2.0)
-        rounds = [fleet.measure_round(options.replace if number else 0) for number in range(options.rounds)]
-        print(table(list(rounds[0]), [list(row.values()) for row in rounds]), flush=True)
+        rounds = []
+        for number in range(options.rounds):
+            rounds.append(fleet.measure_round(options.replace if number else 0))
+            progress(", ".join(f"{title} {figure}" for title, figure in rounds[-1].items()))
+        head, *rows = ([title, *(figures[title] for figures in rounds)] for title in rounds[0])
+        print(table(head, rows), flush=True)
         wait_until(fleet.has_all_games, TIMEOUT, "the last games", pause=0.5)
         wait_until(fleet.has_checkpoint, TIMEOUT, "the last checkpoint", pause=0.5)
-        print(f"all {sum(player.games for player in fleet.players):,} games and the last checkpoint arrived")
+        print(
+            f"\nAll {sum(player.games for player in fleet.players):,} games and the last checkpoint arrived."
+        )
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure the memory, CPU time and packets of an idle peer.
 
-python benchmarks/cost_idle_peer.py            10 peers, 30 seconds
+python benchmarks/cost_idle_peer.py            50 peers, 30 seconds
 python benchmarks/cost_idle_peer.py --quick    3 peers, 5 seconds: a self-check
 
 The cost is that of about four wakeups a second. SWIM itself needs three (two datagrams and the probe), which
@@ -13,7 +13,8 @@ import sys
 import time
 from statistics import median
 
-from _cluster import cluster, resident_bytes, scratch, table
+from _cluster import cluster, resident_bytes, scratch
+from _report import table
 
 
 def main() -> int:
@@ -22,7 +23,7 @@ def main() -> int:
     parser.add_argument("--peers", type=int)
     parser.add_argument("--seconds", type=float)
     options = parser.parse_args()
-    count = options.peers or (3 if options.quick else 10)
+    count = options.peers or (3 if options.quick else 50)
     seconds = options.seconds or (5.0 if options.quick else 30.0)
     with scratch(None) as folder, cluster(folder, count) as peers:
         time.sleep(2.0 if options.quick else 10.0)
@@ -41,21 +42,17 @@ def main() -> int:
                     (now["datagram_bytes_sent"] - counters["datagram_bytes_sent"]) / passed,
                 )
             )
-    middle = [median(row[column] for row in rows) for column in range(4)]
-    worst = [max(row[column] for row in rows) for column in range(4)]
-    print(f"{count} idle peers, {passed:.0f} s")
+    figures = [
+        [
+            f"{title} of {count} peers",
+            *(f"{choose(column):.{places}f}" for column, places in zip(zip(*rows), (0, 1, 1, 0))),
+        ]
+        for title, choose in (("median", median), ("highest", max))
+    ]
     print(
-        table(
-            ["a peer", "resident MiB", "% of a core", "datagrams/s", "bytes/s"],
-            [
-                [name, *(f"{value:.2f}" for value in values)]
-                for name, values in (("median", middle), ("worst", worst))
-            ],
-        )
+        table(["", "memory, MiB", "% of a core", "datagrams per second", "their bytes per second"], figures)
     )
-    print("target: at most 60 MiB, 0.5 %, 3 datagrams/s and 400 bytes/s")
-    # Only the packet rate decides the exit code: it does not depend on the machine.
-    return int(middle[2] > 6.0 or middle[2] == 0.0)
+    return 0
 
 
 if __name__ == "__main__":

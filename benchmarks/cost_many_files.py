@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure what the files of finished jobs cost a trainer and its players, beside the same without them.
+"""Measure what the files of finished jobs cost a trainer and its players.
 
 Each old job has a folder with 3 kB of JSON Lines, or for up to 500 jobs a database. The first player goes
 on playing: a game into a database, a line into a file, and the file of a new job. Lags are medians.
@@ -10,7 +10,7 @@ idle      nobody plays
 newcomer  a new player starts: the seconds until it has the trainer's model
 restart   all peers stop and start again: the first games afterwards
 
-python benchmarks/cost_many_files.py                             16,500 files of one player
+python benchmarks/cost_many_files.py                             16,500 files of one player: 6 minutes
 python benchmarks/cost_many_files.py --files 200000 --players 4  takes most of an hour
 python benchmarks/cost_many_files.py --quick                     100 files: a self-check
 """
@@ -29,8 +29,10 @@ from pathlib import Path
 
 from _cluster import RunningPeer, cluster, resident_bytes, scratch, wait_until
 from _games import add_games
+from _report import progress, table
 
 TIMEOUT = 900.0
+CHANGES = ("game", "line", "file")
 SETTINGS = "copies: 1\n"  # With more, the players would also hold each other's files.
 
 
@@ -58,6 +60,7 @@ class Run:
         self.trees = [folder / f"games-{number}" for number in range(players + 1)]
         self.rng = random.Random()
         self.lags: dict[str, list[float]] = {}
+        self.rows: list[list[str]] = []
 
     def fill(self) -> None:
         for tree in self.trees:
@@ -112,17 +115,15 @@ class Run:
 
     @contextmanager
     def phase(self, title: str, peers: list[RunningPeer], *, from_start: bool = False) -> Iterator[None]:
-        """Print the lags, and what the trainer and the first player have used."""
+        """Add a row with the lags, and with what the trainer and the first player have used."""
         self.lags, began = {}, time.monotonic()
         before = [0.0 if from_start else peer.cpu() for peer in peers[:2]]
         yield
-        seconds = time.monotonic() - began
-        parts = [f"{kind} {statistics.median(lags):.1f} s" for kind, lags in sorted(self.lags.items())]
-        for role, peer, cpu in zip(("trainer", "player"), peers, before):
-            used = peer.cpu() - cpu
-            share = "" if from_start else f" ({used / seconds:.1%})"
-            parts.append(f"{role} {used:.1f} CPU s{share}, {resident_bytes(peer.process.pid) >> 20} MiB")
-        print(f"{title:9}{seconds:5.0f} s  {'; '.join(parts)}", flush=True)
+        lags = "; ".join(f"{statistics.median(self.lags[kind]):.1f}" for kind in CHANGES if kind in self.lags)
+        cpu = "; ".join(f"{peer.cpu() - earlier:.1f}" for peer, earlier in zip(peers, before))
+        memory = "; ".join(str(resident_bytes(peer.process.pid) >> 20) for peer in peers[:2])
+        self.rows.append([title, f"{time.monotonic() - began:.0f}", lags, cpu, memory])
+        progress(", ".join(self.rows[-1]))
 
     def await_calm(self, peers: list[RunningPeer]) -> None:
         """Wait until the peers have caught up with each other, so that they use under a third of a core."""
@@ -134,7 +135,8 @@ class Run:
 
         wait_until(is_calm, TIMEOUT, "the peers to calm down")
 
-    def welcome_newcomer(self, trainer: RunningPeer) -> None:
+    def time_newcomer(self, trainer: RunningPeer) -> str:
+        """Start a new player, and describe how soon it has the trainer's model."""
         (model := self.folder / "best.bin").write_bytes(os.urandom(1 << 20))
         trainer.client.publish("models", model)
         port = int(trainer.client.status()["address"].rpartition(":")[2])
@@ -142,10 +144,9 @@ class Run:
         with cluster(self.folder, 1, SETTINGS, want="[models]", **joining) as (player,):
             player.client.wait_for("models", "best.bin", timeout=TIMEOUT)
             seconds, known = time.monotonic() - player.answered, player.client.status()["sync"]["artifacts"]
-        print(f"newcomer {seconds:5.1f} s  with {known} records", flush=True)
+        return f"A new player had its model after {seconds:.1f} s, when it knew {known:,} records."
 
     def measure(self) -> None:
-        print(f"{self.files} old files of {len(self.trees) - 1} players", flush=True)
         if not self.trees[0].exists():
             self.fill()
         with self.peers() as peers:
@@ -156,9 +157,17 @@ class Run:
                 self.play_a_while()
             with self.phase("idle", peers):
                 time.sleep(self.seconds)
-            self.welcome_newcomer(peers[0])
+            newcomer = self.time_newcomer(peers[0])
         with self.peers() as peers, self.phase("restart", peers, from_start=True):
             self.play_a_while()
+        head = [
+            "phase",
+            "seconds",
+            "lag of a game; a line; a file, s",
+            "CPU of the trainer; the player, s",
+            "their memory, MiB",
+        ]
+        print(table(head, self.rows), newcomer, sep="\n\n")
 
 
 def main() -> None:
@@ -168,11 +177,9 @@ def main() -> None:
     parser.add_argument("--players", type=int, default=1)
     parser.add_argument("--keep", type=Path, help="a folder for the cluster, which the next run resumes")
     options = parser.parse_args()
-    files, seconds = (100, 2.0) if options.quick else (options.files, 60.0)
+    files, seconds = (100, 2.0) if options.quick else (options.files, 30.0)
     with nullcontext(options.keep.absolute()) if options.keep else scratch(None) as folder:
         Run(folder, files, options.players, seconds).measure()
-    with scratch(None) as folder:
-        Run(folder, 0, options.players, seconds).measure()
 
 
 if __name__ == "__main__":

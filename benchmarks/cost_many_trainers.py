@@ -3,16 +3,12 @@
     python benchmarks/cost_many_trainers.py [--trainers 15] [--mb 4] [--quick]
 
 Real peers on loopback have the entries of `config import --folders`, and start together. A player and all
-trainers have the same three models and old jobs; the trainers also have the same npz. The phases are:
+trainers have the same three models and old jobs; the trainers also have the same npz. Once every file is
+published or known to be a copy, each trainer in turn saves one of the models, then the npz, and then the
+model again. All hosts are rolled back to the first version of each round, and a new player joins.
 
-    move      until every file is published, or known to be a copy
-    promote   each trainer in turn saves one of the models
-    export    the same with the npz
-    again     a second round of promotions
-    rollback  to the first version of each round, which all hosts must then get
-    join      a player with empty folders joins
-
-Sizes are allocated MB, once no data folder has changed for a while. "with tree" adds the host's own folders.
+Sizes are the allocated MB of a data folder, once no peer's holdings have changed for 25 s. The figure in
+brackets adds the host's own folders.
 """
 
 import argparse
@@ -22,16 +18,21 @@ import os
 import shutil
 import time
 import zipfile
-from contextlib import suppress
 from pathlib import Path
 from statistics import mean
 
-from _cluster import RunningPeer, cluster, scratch, table, wait_until
+from _cluster import RunningPeer, allocated_bytes, cluster, scratch, wait_until
+from _report import progress, table
 
 from ringgossip.config.hosts_file.folders import suggest_deliver, suggest_share, suggest_want
 from ringgossip.config.hosts_file.rules import ClusterRules, HostRules
 
 MODEL, ARRAYS = "models/hex.pth", "data/training/hex.npz"
+ROUNDS = {
+    "each trainer has saved the model": MODEL,
+    "each has saved the npz": ARRAYS,
+    "each has saved the model again": MODEL,
+}
 TIMEOUT = 600.0
 
 
@@ -60,13 +61,7 @@ def settings(tree: Path, role: str) -> str:
 
 
 def megabytes(folder: Path) -> float:
-    blocks = {}
-    for parent, _, names in os.walk(folder):
-        for name in names:
-            with suppress(FileNotFoundError):
-                state = Path(parent, name).lstat()
-                blocks[state.st_ino] = state.st_blocks
-    return 512 * sum(blocks.values()) / 1e6
+    return allocated_bytes(folder) / 1e6
 
 
 def wait_for_file(trees: list[Path], name: str, content: bytes) -> None:
@@ -115,11 +110,15 @@ def measure(top: Path, count: int, size: int, rest: float) -> None:
             settle(peers, rest)
             data = [megabytes(peer.data) for peer in peers]
             both = [used + megabytes(tree) for used, tree in zip(data, trees)]
-            figures = data[0], both[0], mean(data[1:]), max(data[1:]), mean(both[1:])
-            rows.append([phase, str(len(client.artifacts())), *(f"{figure:.0f}" for figure in figures)])
+            player_mb, trainer_mb = (
+                f"{data[0]:.0f} ({both[0]:.0f})",
+                f"{mean(data[1:]):.0f} ({mean(both[1:]):.0f})",
+            )
+            rows.append([phase, str(len(client.artifacts())), player_mb, trainer_mb, f"{max(data[1:]):.0f}"])
+            progress(", ".join(rows[-1]))
 
-        end_phase("move")
-        for phase, name in ("promote", MODEL), ("export", ARRAYS), ("again", MODEL):
+        end_phase("the start")
+        for phase, name in ROUNDS.items():
             sequence = max(version.sequence for version in client.versions("models", Path(MODEL).name)) + 1
             content = take_turns(trainers, name, size)
             firsts += [(sequence, content)] if name == MODEL else []
@@ -127,15 +126,20 @@ def measure(top: Path, count: int, size: int, rest: float) -> None:
         for sequence, content in firsts:
             peers[-1].client.rollback("models", Path(MODEL).name, sequence)
             wait_for_file(trees, MODEL, content)
-        end_phase("rollback")
-        print(table(["after", "listed", "player", "with tree", "trainers", "fullest", "with tree"], rows))
+        end_phase("two rollbacks")
+        print(
+            table(
+                ["after", "artifacts listed", "the player", "a trainer, on average", "the fullest trainer"],
+                rows,
+            )
+        )
         seed = int(client.members()[0]["addresses"][0].rpartition(":")[2])
         own = [settings(top / "tree-new", "selfplay")]
         with cluster(top, 1, own=own, want="", prefix="new", seed=seed, waits_for_members=False) as [new]:
             wait_for_file([top / "tree-new"], MODEL, content)
             settle([new], rest)
             received = new.client.status()["counters"]["chunk_bytes_received"] / 1e6
-            print(f"join: a new player stores {megabytes(new.data):.0f} MB, and has received {received:.0f}")
+            print(f"\nA new player then receives {received:.0f} MB, and stores {megabytes(new.data):.0f}.")
 
 
 def main() -> None:

@@ -3,7 +3,7 @@
 
 Two peers run on this machine. Each round appends 1 MB of games and publishes the file. Bytes read and
 written are those of all system calls on files (`/proc/PID/io`), so they include the page cache and the index.
-The last rows publish the same file as the kind `files`, which the receiver also delivers as a copy.
+The last row publishes the same file as the kind `files`, which the receiver also delivers as a copy.
 
     python benchmarks/delta_append.py             files of 100 MB and 1 GB: 2 minutes
     python benchmarks/delta_append.py --quick     10 MB: a self-check
@@ -18,7 +18,8 @@ import time
 from pathlib import Path
 from statistics import median
 
-from _cluster import RunningPeer, cluster, scratch, table
+from _cluster import RunningPeer, cluster, io_bytes, scratch
+from _report import table
 
 _APPENDED = 1_000_000
 _WARM_UP = 3  # The first versions create the files that later ones reuse.
@@ -33,11 +34,11 @@ def append(path: Path, size: int, rng: random.Random) -> None:
 
 def costs(peer: RunningPeer) -> list[float]:
     """Return a peer's MB read, MB written and CPU seconds so far."""
-    io = dict(line.split(": ") for line in Path(f"/proc/{peer.process.pid}/io").read_text().splitlines())
-    return [int(io["rchar"]) / 1e6, int(io["wchar"]) / 1e6, peer.cpu()]
+    read, written = io_bytes(peer.process.pid)
+    return [read / 1e6, written / 1e6, peer.cpu()]
 
 
-def measure(folder: Path, kind: str, size: int, rounds: int) -> list[list[str]]:
+def measure(folder: Path, kind: str, size: int, rounds: int) -> list[str]:
     source, rng, samples = folder / "games.jsonl", random.Random(1), []
     append(source, size, rng)
     is_log = kind == "files"
@@ -60,10 +61,9 @@ def measure(folder: Path, kind: str, size: int, rounds: int) -> list[list[str]]:
             samples.append([after - earlier for earlier, after in zip(before, totals())])
         if not filecmp.cmp(source, str(copy.path), shallow=False):
             raise SystemExit("the copy differs")
-    later = list(zip(*samples[_WARM_UP:]))
-    rows = {"first": samples[0], "append, median": map(median, later), "append, worst": map(max, later)}
-    title = f"{kind}, {size // 10**6} MB"
-    return [[f"{title}: {what}", *(f"{one:.2f}" for one in row)] for what, row in rows.items()]
+    read, written, cpu, _, receiver_written, _, sent, seconds = map(median, zip(*samples[_WARM_UP:]))
+    title = f"{'a log' if is_log else 'JSON Lines'} of {size // 10**6:,} MB"
+    return [title, *(f"{figure:.2f}" for figure in (sent, seconds, read, written, cpu, receiver_written))]
 
 
 def main() -> int:
@@ -75,10 +75,17 @@ def main() -> int:
     sizes = (10**7,) if options.quick else (10**8, 10**9)
     for kind, size in (*(("games", size) for size in sizes), ("files", sizes[-1])):
         with scratch(options.folder) as folder:
-            rows += measure(folder, kind, size, 1 if options.quick else 9)
-    each = ["MB read", "MB written", "CPU s"]
-    print("Cost of appending 1 MB: the author, the receiver, chunks on the wire, and time to the copy")
-    print(table(["file", *each, *each, "MB sent", "seconds"], rows))
+            rows.append(measure(folder, kind, size, 1 if options.quick else 9))
+    head = [
+        "file",
+        "sent, MB",
+        "time, s",
+        "author reads, MB",
+        "writes, MB",
+        "its CPU, s",
+        "receiver writes, MB",
+    ]
+    print(table(head, rows))
     return 0
 
 

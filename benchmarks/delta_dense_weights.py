@@ -16,7 +16,8 @@ import sys
 import time
 from itertools import pairwise
 
-from _cluster import cluster, scratch, table
+from _cluster import cluster, scratch
+from _report import skipped, table
 
 from ringgossip.content import planes
 
@@ -62,7 +63,7 @@ def shares(versions: list[bytes], program: str) -> list[str]:
             if replica.read_bytes() != version:
                 raise SystemExit("the copy differs")
             sent.append(author.client.status()["counters"]["chunk_bytes_sent"])
-    return [f"{(after - before) / len(one):.3f}" for (before, after), one in zip(pairwise(sent), versions)]
+    return [f"{(after - before) / len(one):.2f}" for (before, after), one in zip(pairwise(sent), versions)]
 
 
 def speeds(versions: list[bytes]) -> str:
@@ -76,7 +77,7 @@ def speeds(versions: list[bytes]) -> str:
         if body is not None:
             planes.decode(memoryview(body), len(chunk), base)
     megabytes, end = 10 * len(new) / 1e6, time.process_time()
-    return f"encoded at {megabytes / (middle - start):.0f} MB/s, decoded at {megabytes / (end - middle):.0f}"
+    return f"at {megabytes / (middle - start):.0f} MB/s, and decodes them at {megabytes / (end - middle):.0f}"
 
 
 def main() -> int:
@@ -84,15 +85,16 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
     if not importlib.util.find_spec("torch"):
-        print("skipped: install torch")
+        skipped("install torch")
         return 0
     files = checkpoints(512, ["bfloat16"]) if options.quick else checkpoints(1024, ["float32", "bfloat16"])
-    titles = ["first copy", *(f"{steps} more at {rate:g}" for steps, rate in _STAGES[1:])]
+    titles = ["first copy", *(f"steps: {steps}, learning rate: {rate:g}" for steps, rate in _STAGES[1:])]
     columns = [shares(versions, program) for versions in files.values() for program in ("", _NO_PLANES)]
     head = [title for dtype in files for title in (dtype, "without planes")]
-    print(table(["training steps", *head], list(zip(titles, *columns))))
+    print(table(["version", *head], list(zip(titles, *columns))))
+    print()
     for dtype, versions in files.items():
-        print(f"{dtype}: {speeds(versions)}")
+        print(f"One core encodes planes of {dtype} {speeds(versions)}.")
     return 0
 
 

@@ -18,17 +18,18 @@ The worker commits a game of 24 KB, then pauses for 0.5 s. A phase ends when its
 The contestants run one after the other. Those that are not on the PATH are skipped.
 
     ringgossip       two peers on loopback, with `share:` and `deliver:`
+    hold             the same with `hold: true`; only the phases in which the worker closes its connection
     litestream       `replicate` to a local folder and `restore -f`, at their default intervals; no network
-    rsync            a local `rsync --fsync` of the file at rest; only `first`
     idle             no replication, only an idle connection: how many games the worker writes undisturbed
 
-`lag` is the median time from a commit until the trainer can read that game, `stall` the worker's slowest
-transaction, and `misses` how often the worker's peer lost track of the changes. For each side, with its child
-processes: CPU seconds, MB read and written by system calls, and the peak size of its own folder in multiples
-of the database. The exit code is 1 if ringgossip leaves a game missing. Allow six times the size on disk.
+Lag is the time from a commit until the trainer can read that game. For each side, with its child processes,
+the benchmark counts CPU seconds, MB read and written by system calls, and the peak size of its own folder in
+multiples of the database. `--json` has all of these, and `misses`: how often the worker's peer lost track of
+the changes. The exit code is 1 if ringgossip leaves a game missing. Allow six times the size on disk.
 
-    python benchmarks/delta_live_database.py --gb 5 --database /data/5gb    45 s a phase; keeps the database
-    python benchmarks/delta_live_database.py --contestants ringgossip,idle --only recorder,moves --hold --busy
+    python benchmarks/delta_live_database.py                                2 GB, the main phases: 11 minutes
+    python benchmarks/delta_live_database.py --gb 5 --database /data/5gb    keeps the database for later runs
+    python benchmarks/delta_live_database.py --contestants hold,idle --only recorder,moves --busy
     python benchmarks/delta_live_database.py --quick                        10 MB, four phases: a self-check
 """
 
@@ -36,7 +37,6 @@ import argparse
 import contextlib
 import http.client
 import json
-import os
 import random
 import re
 import shutil
@@ -53,8 +53,9 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from _cluster import cpu_seconds, free_port, io_bytes, scratch
+from _cluster import allocated_bytes, cpu_seconds, free_port, io_bytes, scratch
 from _games import MOVES, build, insert_game
+from _report import progress, skipped, table
 
 from ringgossip.identity.authority import create_cluster, enroll
 
@@ -92,6 +93,8 @@ PHASES = {
     "worker_restart": Phase(restarts="worker"),
     "preempted": Phase(games=20, once=True, closes=True, preempts=True),
 }
+MAIN_PHASES = ("early", "steady", "batches", "recorder", "moves", "worker_restart")
+OURS = ("ringgossip", "hold")
 
 
 # --- the users' programs --------------------------------------------------------------------------
@@ -205,15 +208,6 @@ class Pair:
             counted[f"{side}_read"], counted[f"{side}_written"] = read / 1e6, written / 1e6
         return counted
 
-    def disk_bytes(self, side: str) -> int:
-        blocks = {}
-        for parent, _, names in os.walk(self.work / side):
-            for name in names:
-                with contextlib.suppress(OSError):
-                    stat = Path(parent, name).lstat()
-                    blocks[stat.st_ino] = stat.st_blocks
-        return 512 * sum(blocks.values())
-
     def arrived(self) -> int:
         """Return the rowid of the last game that the trainer can read."""
         with contextlib.suppress(sqlite3.Error), reading(self.replica) as database:
@@ -291,8 +285,8 @@ class Litestream(Pair):
     def close(self) -> None:
         super().close()
         with contextlib.closing(sqlite3.connect(self._source)) as database:
-            for table in ("_litestream_seq", "_litestream_lock"):
-                database.execute(f"DROP TABLE IF EXISTS {table}")
+            for name in ("_litestream_seq", "_litestream_lock"):
+                database.execute(f"DROP TABLE IF EXISTS {name}")
 
 
 @contextlib.contextmanager
@@ -342,7 +336,7 @@ def run_phase(pair: Pair, worker: Worker, phase: Phase, seconds: float, size: in
                         last_game(reader.enter_context(reading(pair.replica)))
                         reopen_at = time.monotonic() + phase.reads_for
                 for side in SIDES:
-                    peaks[side] = max(peaks[side], pair.disk_bytes(side))
+                    peaks[side] = max(peaks[side], allocated_bytes(pair.work / side))
                     if not phase.preempts:
                         pair.keep_running(side)
         except BaseException:
@@ -363,15 +357,12 @@ def run_phase(pair: Pair, worker: Worker, phase: Phase, seconds: float, size: in
 
 def run_day(name: str, source: Path, work: Path, options: argparse.Namespace) -> Iterator[tuple[str, Row]]:
     """Yield the title and the row of each phase of one contestant."""
-    titles = [title for title in PHASES if title == "first" or title in options.only]
+    chosen = [title for title in options.only if name != "hold" or PHASES[title].closes]
+    titles = [title for title in PHASES if title == "first" or title in chosen]
     # Every contestant starts with the database synced, and in the page cache as far as it fits.
     subprocess.run(["sync", source], check=True)
     subprocess.run(["cat", source], stdout=subprocess.DEVNULL, check=True)
-    if name == "rsync":
-        start = time.monotonic()
-        subprocess.run(["rsync", "--fsync", source, work], check=True)
-        yield "first", {"seconds": time.monotonic() - start}
-    elif name == "idle":
+    if name == "idle":
         with background(_IDLE, source), contextlib.closing(Worker(source)) as worker:
             for title in titles:
                 if not PHASES[title].once:
@@ -379,23 +370,55 @@ def run_day(name: str, source: Path, work: Path, options: argparse.Namespace) ->
         with contextlib.closing(sqlite3.connect(source)) as database:
             last_game(database)  # The last connection removes the WAL.
     else:
-        ours = name == "ringgossip"
-        pair = Ringgossip(work, source, options.hold, options.collect) if ours else Litestream(work, source)
+        hold = name == "hold"
+        pair = Ringgossip(work, source, hold, options.collect) if name in OURS else Litestream(work, source)
         with contextlib.closing(pair), contextlib.closing(Worker(source)) as worker:
             for title in titles:
                 yield title, run_phase(pair, worker, PHASES[title], options.seconds, source.stat().st_size)
 
 
-# The columns, and their decimals.
-_COLUMNS = {"seconds": 1, "games": 0, "missing": 0, "lag": 2, "max_lag": 2, "stall": 2, "misses": 0} | {
-    f"{side}_{cost}": decimals
-    for side in SIDES
-    for cost, decimals in (("cpu", 2), ("read", 0), ("written", 0), ("disk", 2))
+# key of a row -> the title of its column, and its decimals
+_COLUMNS = {
+    "games": ("games", 0),
+    "lag": ("median lag, s", 1),
+    "max_lag": ("worst lag, s", 1),
+    "stall": ("writer's longest wait, s", 2),
+    "worker_cpu": ("worker's CPU, s", 1),
+    "worker_read": ("it reads, MB", 0),
+    "trainer_cpu": ("trainer's CPU, s", 1),
 }
 
 
-def print_row(title: str, cells: Sequence[str]) -> None:
-    print(f"{title:16}" + "".join(f"{cell:>8}" for cell in cells), flush=True)
+def report(results: dict[str, dict[str, Row]]) -> str:
+    """Return a table in which the contestants of each phase are adjacent, and then their totals."""
+    rows = [
+        [
+            f"`{title}`",
+            name,
+            *(
+                f"{day[title][key]:.{places}f}" if key in day[title] else ""
+                for key, (_, places) in _COLUMNS.items()
+            ),
+        ]
+        for title in PHASES
+        for name, day in results.items()
+        if title in day
+    ]
+    totals = []
+    for name, day in results.items():
+        if name != "idle":
+            worker, trainer = (max(row[f"{side}_disk"] for row in day.values()) for side in SIDES)
+            totals.append(
+                [name, str(sum(row["missing"] for row in day.values())), f"{worker:.1f}", f"{trainer:.1f}"]
+            )
+    head = ["phase", "program", *(title for title, _ in _COLUMNS.values())]
+    totals_head = [
+        "program",
+        "games that a phase left missing",
+        "worker's peak disk, in databases",
+        "trainer's",
+    ]
+    return f"{table(head, rows)}\n\n{table(totals_head, totals)}"
 
 
 def some_of(known: Collection[str], text: str) -> list[str]:
@@ -405,14 +428,13 @@ def some_of(known: Collection[str], text: str) -> list[str]:
 
 
 def parse_options() -> argparse.Namespace:
-    contestants = ("ringgossip", "litestream", "rsync", "idle")
+    contestants = (*OURS, "litestream", "idle")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--gb", type=float, default=1.0, help="the size of a new database")
-    parser.add_argument("--seconds", type=float, default=45.0, help="of play in each phase")
-    parser.add_argument("--only", type=partial(some_of, PHASES), default=PHASES, metavar="PHASE,...")
-    parser.add_argument("--contestants", type=partial(some_of, contestants), default=contestants)
-    parser.add_argument("--hold", action="store_true", help="the share has `hold: true`")
+    parser.add_argument("--gb", type=float, default=2.0, help="the size of a new database")
+    parser.add_argument("--seconds", type=float, default=30.0, help="of play in each phase")
+    parser.add_argument("--only", type=partial(some_of, PHASES), default=MAIN_PHASES, metavar="PHASE,...")
+    parser.add_argument("--contestants", type=partial(some_of, contestants), default=contestants[:-1])
     parser.add_argument("--collect", action="store_true", help="the trainer also collects")
     parser.add_argument("--busy", action="store_true", help="run beside two busy loops")
     parser.add_argument("--database", type=Path, help="a folder that keeps the database for later runs")
@@ -433,24 +455,23 @@ def main() -> int:
             build(source, int(options.gb * 1e9))
         for _ in range(2 if options.busy else 0):
             stack.enter_context(background(_BUSY))
-        flags = [f"--{flag}" for flag in ("hold", "collect", "busy") if getattr(options, flag)]
-        print(f"A database of {source.stat().st_size / 1e9:.2f} GB, {options.seconds:g} s a phase", *flags)
         for name in options.contestants:
-            if name in ("litestream", "rsync") and not shutil.which(name):
-                print(f"{name} is skipped: it is not on the PATH")
+            if name == "litestream" and not shutil.which(name):
+                skipped("the baseline needs `litestream`")
                 continue
-            print_row("", [column.rpartition("_")[0] for column in _COLUMNS])
-            print_row(name, [column.rpartition("_")[2] for column in _COLUMNS])
             with scratch(options.folder) as work:
                 for title, row in run_day(name, source, work.resolve(), options):
-                    cells = [
-                        f"{row[key]:.{places}f}" if key in row else "-" for key, places in _COLUMNS.items()
-                    ]
-                    print_row(title, cells)
+                    progress(
+                        f"{name}, {title}: " + ", ".join(f"{key} {value:.4g}" for key, value in row.items())
+                    )
                     results.setdefault(name, {})[title] = row
                     if options.json:
                         options.json.write_text(json.dumps(results, indent=1))
-    return 1 if any(row["missing"] for row in results.get("ringgossip", {}).values()) else 0
+    print(report(results))
+    if "litestream" in results:
+        version = subprocess.check_output(["litestream", "version"], text=True)
+        print(f"\nLitestream is {version.strip()}.")
+    return 1 if any(row["missing"] for name in OURS for row in results.get(name, {}).values()) else 0
 
 
 if __name__ == "__main__":

@@ -9,41 +9,35 @@ traffic in both directions, including gossip and TCP headers. The cases:
     llm        the same in 4 GB of weights that are renamed into place, with the peers' memory and without
                rsync; only with `--only llm`
     pages      1 % of the 4 KiB pages of a 1 GiB database get random bytes
-    first      the 244 MB database goes to an empty peer, limited to 20 MB/s (`bandwidth:`)
 
 Time runs from the `publish` call, snapshot included, to the receipt for the verified copy. rsync (a
 daemon, 4 KiB blocks, `--inplace`) transfers the same change between the old and the new replica.
 
-    python benchmarks/delta_small_change.py                 all, 3 rounds: 10 minutes
+    python benchmarks/delta_small_change.py                 3 rounds: 3 minutes
     python benchmarks/delta_small_change.py --only games    one case
     python benchmarks/delta_small_change.py --quick         a tenth of the sizes, 1 round: a self-check
 """
 
 import argparse
-import contextlib
-import fcntl
 import filecmp
 import importlib.util
 import os
 import random
 import shutil
-import socket
 import sqlite3
-import struct
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 from typing import Any
 
-from _cluster import RSYNC_ACCOUNT, RunningPeer, cluster, free_port, scratch, table
+from _cluster import RunningPeer, cluster, enter_namespace, loopback_bytes, scratch
 from _games import add_games
+from _report import progress, skipped, table
+from _rsync import rsync_daemon
 
-_INSIDE = "RINGGOSSIP_BENCHMARK_NAMESPACE"
-_LINE = "1gbit"
-_SLOW = 20_000_000  # bytes per second
+_LIMIT_LINK = "tc qdisc add dev lo root tbf rate 1gbit burst 1mb latency 50ms"
 
 Sample = tuple[float, int]  # seconds, bytes
 
@@ -76,81 +70,30 @@ def change(database: sqlite3.Connection, share: float, rng: random.Random) -> No
         )
 
 
-# --- the link -------------------------------------------------------------------------------------
-
-
-def enter_namespace() -> int | None:
-    """Re-run this program in a new network namespace and return its exit code; None if already inside."""
-    if os.environ.get(_INSIDE):
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
-            up = struct.pack("16sH14x", b"lo", 1)  # IFF_UP
-            fcntl.ioctl(control, 0x8914, up)  # SIOCSIFFLAGS
-        if shutil.which("tc"):
-            line = f"tc qdisc add dev lo root tbf rate {_LINE} burst 1mb latency 50ms"
-            subprocess.run(line.split(), check=True)
-        else:
-            print("tc is missing: the link is not rate-limited", file=sys.stderr)
-        return None
-    unshare = ["unshare", "--net", *(["--map-current-user", "--keep-caps"] if os.getuid() else [])]
-    if subprocess.run([*unshare, "true"]).returncode:
-        print("skipped, since this user may not make a network namespace")
-        return 0
-    environment = {**os.environ, _INSIDE: "1"}
-    return subprocess.run([*unshare, sys.executable, *sys.argv], env=environment).returncode
-
-
-def wire_bytes() -> int:
-    """Return the bytes carried by this namespace's only interface, in both directions."""
-    for line in Path("/proc/net/dev").read_text().splitlines():
-        name, _, counted = line.partition(":")
-        if name.strip() == "lo":
-            return int(counted.split()[0])
-    raise SystemExit("this namespace has no interface")
-
-
 # --- the transfer tools ---------------------------------------------------------------------------
 
 
 def ours(peers: list[RunningPeer], kind: str, source: Path) -> Sample:
     """Publish, and wait for the receipt of one copy."""
-    start, before = time.monotonic(), wire_bytes()
+    start, before = time.monotonic(), loopback_bytes()
     receipt = peers[0].client.publish(kind, source, copies=1, timeout=600)
     if receipt.copies < 1:
         raise SystemExit(f"no peer has a copy of {source.name}")
-    return time.monotonic() - start, wire_bytes() - before
-
-
-@contextlib.contextmanager
-def rsync_daemon(folder: Path) -> Iterator[str | None]:
-    """Serve a folder; yield its address, or None without rsync."""
-    if not shutil.which("rsync"):
-        yield None
-        return
-    port, config = free_port(), folder / "rsyncd.conf"
-    config.write_text(
-        f"port = {port}\naddress = 127.0.0.1\nuse chroot = no\n[files]\npath = {folder}\n" + RSYNC_ACCOUNT
-    )
-    daemon = subprocess.Popen(["rsync", "--daemon", "--no-detach", f"--config={config}"])
-    try:
-        time.sleep(0.3)
-        yield f"rsync://127.0.0.1:{port}/files/"
-    finally:
-        daemon.terminate()
-        daemon.wait()
+    return time.monotonic() - start, loopback_bytes() - before
 
 
 def rsync(url: str, source: Path, target: Path) -> Sample:
-    start, before = time.monotonic(), wire_bytes()
+    start, before = time.monotonic(), loopback_bytes()
     options = ["--inplace", "--no-whole-file", "--block-size=4096", "--fsync", "--ignore-times"]
     subprocess.run(["rsync", *options, url + source.name, target], check=True)
-    return time.monotonic() - start, wire_bytes() - before
+    return time.monotonic() - start, loopback_bytes() - before
 
 
 # --- the workloads --------------------------------------------------------------------------------
 
 
 class Games:
-    kind, file, targets = "games", "selfplay.db", "<= 1.5 MB (aim 1.0), <= 0.9 s (aim 0.6)"
+    kind, file, title = "games", "selfplay.db", "100 more games in a database of 244 MB"
 
     def __init__(self, path: Path, scale: float) -> None:
         self._path, self._rng, self._more = path, random.Random(1), int(100 * scale)
@@ -161,7 +104,7 @@ class Games:
 
 
 class Model:
-    kind, file, targets = "models", "model.pth", "<= 2.5 MB (aim 1.6)"
+    kind, file, title = "models", "model.pth", "new values in 1 % of 100 MB of bf16 weights"
 
     def __init__(self, path: Path, scale: float) -> None:
         import torch
@@ -208,7 +151,7 @@ class LanguageModel:
 
 
 class Pages:
-    kind, file, targets = "games", "pages.db", "<= 14 MB (aim 11.5)"
+    kind, file, title = "games", "pages.db", "random bytes in 1 % of a database of 1 GiB"
 
     def __init__(self, path: Path, scale: float) -> None:
         self._rng = random.Random(1)
@@ -221,13 +164,13 @@ class Pages:
 CASES = {"games": Games, "model": Model, "pages": Pages}
 
 
-def measure(case: str, folder: Path, rounds: int, scale: float) -> list[list[str]]:
+def measure(case: str, folder: Path, rounds: int, scale: float) -> list[str]:
     """Change a file repeatedly and transfer each change with both tools, after two warm-up versions."""
     what = CASES[case]
     source = folder / what.file
     changing = what(source, scale)
-    samples: dict[str, list[Sample]] = {"ours": [], "rsync, 4 KiB blocks": []}
-    with cluster(folder, 2) as peers, rsync_daemon(folder) as url:
+    by_ringgossip, by_rsync = [], []
+    with cluster(folder, 2) as peers, rsync_daemon(folder) as (_, url):
         ours(peers, what.kind, source)
         # A publisher starts tracking changes only with the second version of a file.
         changing.change()
@@ -238,32 +181,17 @@ def measure(case: str, folder: Path, rounds: int, scale: float) -> list[list[str
             shutil.copyfile(before, target)
             changing.change()
             time.sleep(1.0)
-            samples["ours"].append(ours(peers, what.kind, source))
+            by_ringgossip.append(ours(peers, what.kind, source))
             after = peers[1].wait_complete(what.kind, "node-0", what.file, 1, 60)
             shutil.copyfile(after, resting)
             if what.kind == "models" and source.read_bytes() != after.read_bytes():
                 raise SystemExit("the copy differs")
-            if url is not None:
-                samples["rsync, 4 KiB blocks"].append(rsync(url, resting, target))
-            print(f"  {case} {number + 1}: {samples['ours'][-1]}", file=sys.stderr)
-    return rows(case, samples, what.targets)
+            by_rsync.append(rsync(url, resting, target))
+            progress(f"{case} {number + 1}: {by_ringgossip[-1]}")
+    return [what.title, *medians(by_ringgossip), *medians(by_rsync)]
 
 
-def measure_first(folder: Path, rounds: int, scale: float) -> list[list[str]]:
-    """Measure the first copy of a database over a slow link, using a new name in each round."""
-    samples: dict[str, list[Sample]] = {"ours": []}
-    line = f"bandwidth: {{send_bytes_per_second: {int(_SLOW)}}}\n"
-    with cluster(folder, 2, extra=line) as peers:
-        for number in range(rounds):
-            source = folder / f"first-{number}.db"
-            add_games(source, int(10_000 * scale), random.Random(number))
-            time.sleep(1.0)
-            samples["ours"].append(ours(peers, "games", source))
-            print(f"  first {number + 1}: {samples['ours'][-1]}", file=sys.stderr)
-    return rows("first", samples, "<= 4 s (aim 3.3)")
-
-
-def measure_llm(folder: Path, rounds: int, scale: float) -> list[list[str]]:
+def measure_llm(folder: Path, rounds: int, scale: float) -> list[str]:
     """Measure steps of a language model, and print the peak memory of both peers."""
     model, samples = LanguageModel(source := folder / "weights.bin", scale), []
     with cluster(folder, 2) as peers:
@@ -276,49 +204,38 @@ def measure_llm(folder: Path, rounds: int, scale: float) -> list[list[str]]:
             if not filecmp.cmp(source, copy, shallow=False):
                 raise SystemExit("the copy differs")
         sender, receiver = (peer.peak() / 1e6 for peer in peers)
-    print(f"Peak memory: the sender {sender:.0f} MB, the receiver {receiver:.0f} MB")
-    return rows("llm", {"ours": samples}, "")
+    print(f"Peak memory: the sender {sender:.0f} MB, the receiver {receiver:.0f} MB\n")
+    return ["new values in 1 % of 4 GB of bf16 weights", *medians(samples), "", ""]
 
 
-def rows(case: str, samples: dict[str, list[Sample]], targets: str) -> list[list[str]]:
-    return [
-        [
-            f"{case}: {tool}",
-            f"{median(bytes_ for _, bytes_ in runs) / 1e6:.2f}",
-            f"{median(seconds for seconds, _ in runs):.2f}",
-            targets if tool == "ours" else "",
-        ]
-        for tool, runs in samples.items()
-        if runs
-    ]
+def medians(samples: list[Sample]) -> list[str]:
+    """Return the cells for the MB sent, and for the seconds."""
+    seconds, sent = map(median, zip(*samples))
+    return [f"{sent / 1e6:.2f}", f"{seconds:.2f}"]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--only", choices=[*CASES, "first", "llm"])
+    parser.add_argument("--only", choices=[*CASES, "llm"])
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
     options = parser.parse_args()
-    code = enter_namespace()
-    if code is not None:
-        return code
+    if not (shutil.which("tc") and shutil.which("rsync") and enter_namespace()):
+        skipped("it needs `tc`, rsync and a network namespace")
+        return 0
+    subprocess.run(_LIMIT_LINK.split(), check=True)
     rounds, scale = options.rounds or (1 if options.quick else 3), 0.1 if options.quick else 1.0
-    found: list[list[str]] = []
-    for case in [*CASES, "first"]:
-        if case == "model" and not importlib.util.find_spec("torch"):
-            print("skipped the model: install torch")
-        elif options.only in (None, case):
-            with scratch(options.folder) as folder:
-                if case == "first":
-                    found += measure_first(folder, rounds, scale)
-                else:
-                    found += measure(case, folder, rounds, scale)
-    if options.only == "llm":
+    rows = []
+    for case in [options.only] if options.only else CASES:
         with scratch(options.folder) as folder:
-            found += measure_llm(folder, rounds, scale)
-    print(f"What a change costs, {rounds} round(s), medians; link rate {_LINE}")
-    print(table(["change and tool", "MB on the wire", "seconds", "target"], found))
+            if case == "llm":
+                rows.append(measure_llm(folder, rounds, scale))
+            elif case == "model" and not importlib.util.find_spec("torch"):
+                skipped("the model needs torch")
+            else:
+                rows.append(measure(case, folder, rounds, scale))
+    print(table(["change", "ringgossip sends, MB", "its time, s", "rsync sends, MB", "its time, s"], rows))
     return 0
 
 

@@ -24,8 +24,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
-from _cluster import family, free_port, scratch, table, wait_until
+from _cluster import family, free_port, scratch, wait_until
 from _machines import Machine, Machines
+from _report import table
 
 PROGRAMS = ("distributed", "accelerate", "trainer")
 _MAX_BEHIND = 2

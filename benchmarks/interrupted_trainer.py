@@ -29,8 +29,9 @@ try:
 except ImportError:
     print("skipped: install torch")
     sys.exit(0)
-from _cluster import scratch, table, wait_until
+from _cluster import scratch, wait_until
 from _machines import Machines
+from _report import table
 
 # What each needs. It is imported once, and each attempt is a fork.
 PROGRAMS = {

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """An hour in a small self-play cluster, with everything at once.
 
-Two trainers, a coordinator and four players are set up from a `distributed_hosts.yaml`, as the manual's page
-`facade` says, with the last release. One player is on a real MooseFS, and one behind a link of 20 Mbit/s.
+Two trainers, a coordinator and four players are set up from a `distributed_hosts.yaml`, as the migration
+guide says, with the last release. One player is on a real MooseFS, and one behind a link of 20 Mbit/s.
 
 games    Each player has three databases of 20 MB, and adds a game to one of them every 2 s. One database of
          the first player has 2 GB. The first trainer reads them all twice a second, which gives the lags.
@@ -43,8 +43,9 @@ from threading import Event, Lock
 import _games
 import yaml
 from _arrays import save_compressed
-from _cluster import scratch, table
+from _cluster import scratch
 from _hosts import Host
+from _report import table
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests/helpers"))
 import moosefs

@@ -17,7 +17,7 @@ from statistics import mean
 from typing import NamedTuple
 from unittest.mock import patch
 
-from _cluster import table
+from _report import table
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.download.request_scheduler import RequestScheduler

@@ -12,7 +12,7 @@ Syncthing is `--syncthing`, or found on the PATH. The benchmark then moves into 
 own (`unshare`, `ip`). Without Syncthing, ringgossip is measured alone.
 
     python benchmarks/transfer_share_to_deliver.py
-        1 GiB, and 5,000 files of 10 KB; 3 rounds: 4 minutes
+        1 GiB, and 5,000 files of 10 KB; 3 rounds: 6 minutes
     python benchmarks/transfer_share_to_deliver.py --quick    16 MiB and 100 files, 1 round: a self-check
 """
 
@@ -30,7 +30,8 @@ from pathlib import Path
 from statistics import median
 
 import _syncthing
-from _cluster import cluster, cpu_seconds, random_file, scratch, table, wait_until
+from _cluster import cluster, cpu_seconds, enter_namespace, random_file, scratch, wait_until
+from _report import progress, skipped, table
 
 from ringgossip.node.sharing.watcher import POLL_INTERVAL
 
@@ -79,30 +80,19 @@ def run(program: Program, source: Path) -> list[float]:
     return [seconds, *cpu]
 
 
-def measure(programs: dict[str, Program], source: Path, rounds: int, title: str, target: float) -> None:
+def measure(programs: dict[str, Program], source: Path, rounds: int, title: str) -> list[list[str]]:
+    """Return a row for each program: the medians of its alternating runs, and the range of its times."""
     samples: dict[str, list[list[float]]] = {name: [] for name in programs}
     for _ in range(rounds):
         for name, program in programs.items():
             samples[name].append(run(program, source))
-    medians = {name: [median(column) for column in zip(*runs)] for name, runs in samples.items()}
-    rows = [
-        [name, *(f"{value:.2f}" for value in medians[name]), " ".join(f"{one[0]:.2f}" for one in runs)]
-        for name, runs in samples.items()
-    ]
-    print(table([title, "seconds", "CPU s, sender", "receiver", "seconds of each run"], rows))
-    if "Syncthing" in medians:
-        ours, theirs = medians["ringgossip"], medians["Syncthing"]
-        time_ratio, cpu_ratio = ours[0] / theirs[0], sum(ours[1:]) / sum(theirs[1:])
-        print(f"{time_ratio:.2f} of Syncthing's time (target: {target}), {cpu_ratio:.2f} of its CPU")
-    print(flush=True)
-
-
-def enter_namespace() -> None:
-    """Start this program again in a new network namespace; return only if none can be made."""
-    unshare = ["unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-    with contextlib.suppress(OSError):
-        if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode == 0:
-            os.execvp(unshare[0], [*unshare, sys.executable, *sys.argv, "--in-namespace"])
+            progress(f"{title}, {name}: {samples[name][-1][0]:.1f} s")
+    rows = []
+    for name, runs in samples.items():
+        times, *cpu_times = zip(*runs)
+        span = f"{min(times):.1f} to {max(times):.1f}"
+        rows.append([title, name, f"{median(times):.1f}", span, *(f"{median(cpu):.1f}" for cpu in cpu_times)])
+    return rows
 
 
 def main() -> int:
@@ -114,34 +104,30 @@ def main() -> int:
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--syncthing", default=shutil.which("syncthing"), help="the program; '' for none")
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
-    parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     programs: dict[str, Program] = {"ringgossip": ringgossip_pair}
-    if options.syncthing and not options.in_namespace:
-        enter_namespace()
-    print(
-        f"ringgossip: settle_seconds 0; a scan every {POLL_INTERVAL} s, {_WATCH_DELAY} s of delay on average"
-    )
-    if options.syncthing and options.in_namespace:
-        programs["Syncthing"] = partial(_syncthing.pair, options.syncthing, watch_delay=_WATCH_DELAY)
+    if options.syncthing and enter_namespace():
         version = subprocess.check_output([options.syncthing, "--version"], text=True).split()[1]
-        print(f"Syncthing {version}: fsWatcherDelayS {_WATCH_DELAY}, pullerDelayS 0, normal priority")
+        programs[f"Syncthing {version}"] = partial(
+            _syncthing.pair, options.syncthing, watch_delay=_WATCH_DELAY
+        )
     else:
-        print("Syncthing is skipped:", "no network namespace" if options.syncthing else "it was not found")
+        skipped("the baseline needs `syncthing` and a network namespace")
     rounds = options.rounds or (1 if options.quick else 3)
-    print(f"Medians of {rounds} alternating runs.\n")
+    rows = []
     with scratch(options.folder) as folder:
         if options.only != "small":
             mib = options.mib or (16 if options.quick else 1024)
             (folder / "large").mkdir()
             random_file(folder / "large" / "0.bin", mib * 2**20)
-            measure(programs, folder / "large", rounds, f"one file of {mib:,} MiB", 0.8)
+            rows += measure(programs, folder / "large", rounds, f"one file of {mib:,} MiB")
         if options.only != "large":
             count = options.files or (100 if options.quick else 5000)
             (folder / "small").mkdir()
             for number in range(count):
                 (folder / "small" / f"{number}.bin").write_bytes(os.urandom(_SMALL_BYTES))
-            measure(programs, folder / "small", rounds, f"{count:,} files of 10 KB", 0.4)
+            rows += measure(programs, folder / "small", rounds, f"{count:,} files of 10 KB")
+    print(table(["files", "program", "median, s", "range, s", "sender's CPU, s", "receiver's CPU, s"], rows))
     return 0
 
 

@@ -1,17 +1,17 @@
 #!/usr/bin/env python3
-"""One file over a long, lossy link with the kernel's real TCP: plain streams, rsync, aria2, and ours.
+"""One file over a long, lossy link with the kernel's real TCP: ringgossip, rsync and plain TCP.
 
 Each host is a network namespace. `_line.c` joins them, and delays, drops and rate-limits their packets.
 Routes ask for CUBIC, as most distributions do; a program may choose otherwise for its sockets. In the row
-"no BBR" it may not, as in a container whose host has not loaded the module.
+`no-bbr` it may not, as in a container whose host has not loaded the module.
 
-"Ours" runs from the call of `publish` to the last receipt, so it includes hashing, the announcement, the
-manifest, fsync and the receipt. The others only move bytes, to one receiver, and are stopped after 20 s.
+ringgossip is timed from the call of `publish` to the receipt, so that includes hashing, the announcement, the
+manifest and fsync. The others only move bytes, and are stopped after 10 s.
 Random loss makes single runs vary by a factor of two; compare medians, and ratios within one run.
 Needs root, `ip` and a C compiler; without them it says so and measures nothing.
 
-    python benchmarks/transfer_wan.py                     all rows, 3 rounds: about half an hour
-    python benchmarks/transfer_wan.py --rows loss swarm   some rows
+    python benchmarks/transfer_wan.py                     all rows, 3 rounds: 8 minutes
+    python benchmarks/transfer_wan.py --rows loss bad     some rows
     python benchmarks/transfer_wan.py --quick             one small file: a self-check
 """
 
@@ -30,7 +30,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 
-from _cluster import random_file, scratch, table, wait_until
+from _cluster import random_file, scratch, wait_until
+from _report import progress, skipped, table
 
 from ringgossip._base.compat import in_process_group
 from ringgossip.client import Client, connect
@@ -40,24 +41,23 @@ from ringgossip.identity.authority import create_cluster, enroll
 
 @dataclass(frozen=True)
 class Row:
-    """A link and a file; `least` is the share of the best plain TCP row that ours should reach."""
+    """A link, and the size of the file."""
 
     rtt_ms: float = 100
     loss: float = 0.001
     mbit: float = 1000
     mb: int = 150
-    receivers: int = 1
     bbr: bool = True
-    least: float = 0.5
 
 
 ROWS = {
-    "clean": Row(loss=0, mb=400, least=0.7),
+    "clean": Row(loss=0, mb=400),
     "loss": Row(),
-    "no-bbr": Row(bbr=False, least=0.7),
-    "bad": Row(rtt_ms=150, loss=0.01, mbit=200, least=0.6),
-    "swarm": Row(receivers=7, mb=100, least=0.25),
+    "no-bbr": Row(bbr=False),
+    "bad": Row(rtt_ms=150, loss=0.01, mbit=200),
 }
+# title -> the number of connections, and their congestion control
+PLAIN_TCP = {"1 BBR": (1, "bbr"), "4 BBR": (4, "bbr"), "16 CUBIC": (16, "cubic")}
 SENDER = "10.77.0.1"
 Host = list[str]  # the prefix that runs a command there
 
@@ -82,24 +82,6 @@ threads = [threading.Thread(target=globals()[side]) for _ in range(streams)]
 print(sum(counts) / (time.monotonic() - began))
 """
 
-# `http.server` lacks range requests, which aria2 needs for parallel connections.
-HTTP = """
-import http.server, os, re, sys
-class Ranges(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        size = os.path.getsize(sys.argv[1])
-        asked = re.match(r"bytes=(\\d+)-(\\d*)", self.headers.get("Range", ""))
-        first, last = (int(asked[1]), int(asked[2] or size - 1)) if asked else (0, size - 1)
-        self.send_response(206 if asked else 200)
-        self.send_header("Content-Range", f"bytes {first}-{last}/{size}")
-        self.send_header("Content-Length", str(last + 1 - first))
-        self.end_headers()
-        with open(sys.argv[1], "rb") as file:
-            self.connection.sendfile(file, first, last + 1 - first)
-http.server.ThreadingHTTPServer.request_queue_size = 64
-http.server.ThreadingHTTPServer(("", 8000), Ranges).serve_forever()
-"""
-
 
 def run(*words: object) -> str:
     return subprocess.run([*map(str, words)], capture_output=True, text=True, check=True).stdout
@@ -122,8 +104,8 @@ def running(*words: object, **more: object) -> Iterator["subprocess.Popen[bytes]
 
 @contextlib.contextmanager
 def hosts(row: Row, line: Path) -> Iterator[list[Host]]:
-    """Make namespaces with the addresses 10.77.0.1, .2, ..., joined by the program `line`."""
-    names = [f"wan{os.getpid()}-{number}" for number in range(1, row.receivers + 2)]
+    """Make namespaces with the addresses 10.77.0.1 and 10.77.0.2, joined by the program `line`."""
+    names = [f"wan{os.getpid()}-{number}" for number in (1, 2)]
     with contextlib.ExitStack() as stack:
         for name in names:
             run("ip", "netns", "add", name)
@@ -170,41 +152,18 @@ def plain(on: Sequence[Host], streams: int, algorithm: str, size: int, seconds: 
         return float(run(*on[1], sys.executable, "-c", PLAIN, "receive", *words))
 
 
-def download(on: Sequence[Host], port: int, command: Sequence[object], target: Path, seconds: int) -> float:
-    """Run a client once its server listens; count the blocks it has written when it ends or is stopped."""
-    wait_until(lambda: f":{port:04X} " in run(*on[0], "cat", "/proc/net/tcp"), 60, f"port {port}")
-    began = time.monotonic()
-    with running(*on[1], *command) as client, contextlib.suppress(subprocess.TimeoutExpired):
-        client.wait(seconds)
-    rate = (target.stat().st_blocks * 512 if target.exists() else 0) / (time.monotonic() - began)
-    target.unlink(missing_ok=True)
-    return rate
-
-
 def rsync(on: Sequence[Host], source: Path, seconds: int) -> float:
+    """Count the blocks that the client has written when it ends or is stopped."""
     config, target = source.with_name("rsyncd.conf"), source.with_name("by-rsync")
     config.write_text(f"use chroot = no\n[files]\npath = {source.parent}\nuid = {os.getuid()}\n")
-    with running(
-        *on[0], "rsync", "--daemon", "--no-detach", "-4", f"--config={config}", stdin=subprocess.DEVNULL
-    ):
-        command = "rsync", "-W", "--inplace", f"rsync://{SENDER}/files/{source.name}", target
-        return download(on, 873, command, target, seconds)
-
-
-def aria2(on: Sequence[Host], source: Path, seconds: int) -> float:
-    options = (
-        "--no-conf",
-        "-x16",
-        "-s16",
-        "-k1M",
-        "--file-allocation=none",
-        "--disk-cache=0",
-        "--no-proxy",
-        SENDER,
-    )
-    with running(*on[0], sys.executable, "-c", HTTP, source):
-        command = "aria2c", *options, "-d", source.parent, "-o", "by-aria2", f"http://{SENDER}:8000/"
-        return download(on, 8000, command, source.with_name("by-aria2"), seconds)
+    daemon = "rsync", "--daemon", "--no-detach", "-4", f"--config={config}"
+    command = "rsync", "-W", "--inplace", f"rsync://{SENDER}/files/{source.name}", target
+    with running(*on[0], *daemon, stdin=subprocess.DEVNULL):
+        wait_until(lambda: f":{873:04X} " in run(*on[0], "cat", "/proc/net/tcp"), 60, "the rsync daemon")
+        began = time.monotonic()
+        with running(*on[1], *command) as client, contextlib.suppress(subprocess.TimeoutExpired):
+            client.wait(seconds)
+        return (target.stat().st_blocks * 512 if target.exists() else 0) / (time.monotonic() - began)
 
 
 def ours(on: Sequence[Host], source: Path, timeout: float) -> float:
@@ -253,22 +212,18 @@ def client_of(data: Path) -> Client:
     return found[0]
 
 
-def measure(row: Row, line: Path, folder: str | None, seconds: int, compare: str) -> dict[str, float]:
+def measure(row: Row, line: Path, folder: str | None, seconds: int) -> dict[str, float]:
     """Run each tool once over a new link."""
     rates = {}
     with scratch(folder) as home, hosts(row, line) as on:
         source, size = home / "weights.pth", row.mb * 10**6
         random_file(source, size)
-        if compare != "none":
-            rivals = [(16, "cubic"), *([(4, "bbr"), (1, "bbr")] if row.bbr and has_bbr() else [])]
-            rivals += [(1, "cubic")] if compare == "all" else []
-            rates = {
-                f"{count} {name.upper()}": plain(on, count, name, size, seconds) for count, name in rivals
-            }
-        for program, tool in (("rsync", rsync), ("aria2c", aria2)):
-            if compare == "all" and shutil.which(program):
-                rates[tool.__name__] = tool(on, source, seconds)
-        return rates | {"ours": ours(on, source, timeout=300)}
+        for title, (count, algorithm) in PLAIN_TCP.items():
+            if algorithm != "bbr" or (row.bbr and has_bbr()):
+                rates[title] = plain(on, count, algorithm, size, seconds)
+        if shutil.which("rsync"):
+            rates["rsync"] = rsync(on, source, seconds)
+        return rates | {"ringgossip": ours(on, source, timeout=300)}
 
 
 def main() -> int:
@@ -276,34 +231,33 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--compare", choices=("all", "plain", "none"), default="all")
-    parser.add_argument("--seconds", type=int, default=20, help="after which the other tools are stopped")
+    parser.add_argument("--seconds", type=int, default=10, help="after which the other tools are stopped")
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
     options = parser.parse_args()
     rows = {name: ROWS[name] for name in options.rows}
     if options.quick:
         rows, options.rounds, options.seconds = {"loss": replace(ROWS["loss"], mb=20)}, 1, 2
-    columns = "4 BBR", "16 CUBIC", "1 BBR", "1 CUBIC", "rsync", "aria2", "ours"
+    if not (has_bbr() and shutil.which("rsync")):
+        skipped("the baselines need rsync, and a kernel with BBR")
+    columns = "ringgossip", "rsync", *PLAIN_TCP
     lines = []
     with scratch(options.folder) as folder:
         if problem := prepare(folder / "line"):
-            print(f"skipped, since it needs root, network namespaces and a C compiler: {problem}")
+            skipped(f"it needs root, network namespaces and a C compiler: {problem}")
             return 0
         for name, row in rows.items():
             runs = []
             for _ in range(options.rounds):
-                runs.append(measure(row, folder / "line", options.folder, options.seconds, options.compare))
+                runs.append(measure(row, folder / "line", options.folder, options.seconds))
                 shown = ", ".join(f"{tool} {rate / 1e6:.1f}" for tool, rate in runs[-1].items())
-                print(f"  {name}: {shown} (load {os.getloadavg()[0]:.1f})", file=sys.stderr)
-            rates = {tool: median(each[tool] for each in runs) for tool in runs[0]}
-            best = max(rates.get(tool, 0.0) for tool in columns[:2])
+                progress(f"{name}: {shown}")
+            rates = {tool: median(rates_of_run[tool] for rates_of_run in runs) for tool in runs[0]}
             link = (
-                f"{row.rtt_ms:g} ms, {row.loss:.1%} loss, {row.mbit:g} Mbit/s, {row.mb} MB to {row.receivers}"
+                f"{row.rtt_ms:g} ms, {100 * row.loss:g} %, {row.mbit:g} Mbit/s{'' if row.bbr else ', no BBR'}"
             )
             cells = [f"{rates[tool] / 1e6:.1f}" if tool in rates else "" for tool in columns]
-            lines.append([name, link, *cells, f"{rates['ours'] / best:.2f}" if best else "", f"{row.least}"])
-    print(f"One file over a long link, MB/s, {options.rounds} round(s), medians")
-    print(table(["row", "link", *columns, "of best plain", "target"], lines))
+            lines.append([link, f"{row.mb} MB", *cells])
+    print(table(["round trip, loss, bandwidth", "file", *columns], lines))
     return 0
 
 

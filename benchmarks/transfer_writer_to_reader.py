@@ -12,11 +12,11 @@ arrays      a compressed npz of 1 GB, whose one array is about seven times as la
 
 Time runs from the writer's `close` or `rename` until the file has its name in the other folder. rsync copies
 the same file right afterwards, so that both see the same machine: over ssh with its default cipher, which is
-what users run, and from a daemon, which encrypts nothing. Ratios are medians of those pairs. CPU is
-that of both peers and their helpers, until a second after the delivery. Every copy is compared with its
-source. Needs numpy, and ten times `--mb` of disk.
+what users run, and from a daemon, which encrypts nothing. With several `--rounds`, each column is a
+median. CPU is that of both peers and their helpers, until a second after the delivery. Every copy is compared
+with its source. Needs numpy, and ten times `--mb` of disk.
 
-    python benchmarks/transfer_writer_to_reader.py                 3 rounds: about 10 minutes
+    python benchmarks/transfer_writer_to_reader.py                 one round: 4 minutes
     python benchmarks/transfer_writer_to_reader.py --only small
     python benchmarks/transfer_writer_to_reader.py --quick         4 MB, 1 round: a self-check
 """
@@ -39,7 +39,8 @@ from typing import NamedTuple
 import _games
 import numpy as np
 from _arrays import save_compressed
-from _cluster import RunningPeer, cluster, scratch, table, user_seconds, wait_until
+from _cluster import RunningPeer, cluster, scratch, wait_until
+from _report import progress, skipped, table
 from _rsync import rsync_daemon, ssh_server
 
 CASES = ("small", "checkpoint", "database", "arrays")
@@ -57,10 +58,7 @@ class Sample(NamedTuple):
     ssh_ratio: float
     daemon_seconds: float
     daemon_ratio: float
-    user_cpu: float  # seconds per GB
-    all_cpu: float
-    sent: float  # chunk bytes, as a fraction of the file
-    peak_mb: float  # of the larger peer, so far
+    cpu_seconds: float
 
 
 def save_model(path: Path, megabytes: int, *, seed: int, moved: float = 0.0) -> None:
@@ -92,7 +90,6 @@ class Pair:
     ssh: str  # the client's command; empty without a server
     linger: float  # seconds after a delivery in which CPU time still counts
     quiet: float  # seconds after which a change begins a new save
-    sent: int = 0  # chunk bytes until the last delivery
 
     def follow(self, source: Path, inbox: Path) -> Sample:
         """Measure the delivery of a file that was finished just now."""
@@ -101,25 +98,16 @@ class Pair:
         wait_until(lambda: any(inbox.rglob(source.name)), _TIMEOUT, source.name)
         seconds = time.monotonic() - began
         time.sleep(self.linger)
-        size = source.stat().st_size
-        user_cpu, all_cpu = ((now - then) * 1e9 / size for now, then in zip(self._cpu(), before))
+        cpu_seconds = self._cpu() - before
         skip = _SQLITE_HEADER if source.suffix == ".db" else 0
         subprocess.run(["cmp", "-i", str(skip), source, next(inbox.rglob(source.name))], check=True)
         url = f"{self.rsync_url}{source.relative_to(self.work)}"
         ssh = self._rsync(source, "-e", self.ssh, f"127.0.0.1:{source}") if self.ssh else math.nan
         daemon = self._rsync(source, url) if self.rsync_url else math.nan
-        peak = max(peer.peak() for peer in self.peers) / _MB
-        sent = self._take_sent() / size
-        return Sample(seconds, ssh, seconds / ssh, daemon, seconds / daemon, user_cpu, all_cpu, sent, peak)
+        return Sample(seconds, ssh, seconds / ssh, daemon, seconds / daemon, cpu_seconds)
 
-    def _cpu(self) -> tuple[float, float]:
-        user = sum(user_seconds(peer.process.pid) for peer in self.peers)
-        return user, sum(peer.cpu() for peer in self.peers)
-
-    def _take_sent(self) -> int:
-        before = self.sent
-        self.sent = sum(peer.client.status()["counters"].get("chunk_bytes_sent", 0) for peer in self.peers)
-        return self.sent - before
+    def _cpu(self) -> float:
+        return sum(peer.cpu() for peer in self.peers)
 
     def _rsync(self, source: Path, *words: str) -> float:
         target = self.work / "rsync-copy"
@@ -151,6 +139,8 @@ def running_pair(top: Path, *, is_quick: bool) -> Iterator[Pair]:
         )
         url = stack.enter_context(rsync_daemon(work))[1] if shutil.which("rsync") else ""
         ssh = stack.enter_context(ssh_server(work)) if url else ""
+        if not ssh:
+            skipped("a baseline needs rsync and OpenSSH's server")
         # A new peer waits a few seconds for other members before it publishes.
         peers = stack.enter_context(cluster(work, 2, own=[trainer, player], settle=0.5 if is_quick else 5.0))
         yield Pair(work, peers, url, ssh, linger=0.0 if is_quick else 1.0, quiet=0.0 if is_quick else 5.0)
@@ -162,24 +152,24 @@ def one_round(pair: Pair, cases: list[str], megabytes: int, database: Path) -> I
     if "small" in cases:
         small = min(_SMALL_MB, megabytes)
         save_model(saved / "policy-1.safetensors", small, seed=0)
-        yield f"first save of {small} MB", pair.follow(saved / "policy-1.safetensors", loaded)
+        yield f"a mirror's first save, {small} MB", pair.follow(saved / "policy-1.safetensors", loaded)
         save_model(saved / "policy-2.safetensors", small, seed=1)
-        yield f"model of {small} MB", pair.follow(saved / "policy-2.safetensors", loaded)
+        yield "its next save", pair.follow(saved / "policy-2.safetensors", loaded)
     if "checkpoint" in cases:
         time.sleep(pair.quiet)  # Otherwise the small model would be a usual part of these saves.
         save_model(saved / "step-0.safetensors", 1, seed=3)
         pair.follow(saved / "step-0.safetensors", loaded)
         save_model(saved / "step-1.safetensors", megabytes, seed=2)
-        yield f"checkpoint of {megabytes:,} MB", pair.follow(saved / "step-1.safetensors", loaded)
+        yield f"a checkpoint of {megabytes:,} MB", pair.follow(saved / "step-1.safetensors", loaded)
         save_model(saved / "step-2.safetensors", megabytes, seed=2, moved=0.01)
         yield "its successor", pair.follow(saved / "step-2.safetensors", loaded)
     if "database" in cases:
         source = shutil.copyfile(database, pair.work / database.name).rename(pair.work / "played/games.db")
-        yield f"database of {megabytes:,} MB", pair.follow(source, pair.work / "learned")
+        yield f"a database of {megabytes:,} MB", pair.follow(source, pair.work / "learned")
     if "arrays" in cases:
         save_compressed(unfinished := pair.work / "boards.npz", megabytes * _MB, seed=0)
         source = unfinished.rename(pair.work / "exported/boards.npz")
-        yield f"compressed npz of {megabytes:,} MB", pair.follow(source, pair.work / "imported")
+        yield f"a compressed npz of {megabytes:,} MB", pair.follow(source, pair.work / "imported")
 
 
 def main() -> int:
@@ -187,28 +177,32 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--mb", type=int, help="the size of the checkpoints and of the database")
-    parser.add_argument("--rounds", type=int)
+    parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
     options = parser.parse_args()
     megabytes = options.mb or (4 if options.quick else 1000)
-    rounds = options.rounds or (1 if options.quick else 3)
-    if not shutil.which("rsync"):
-        print("rsync is skipped: it was not found")
     samples: dict[str, list[Sample]] = {}
     with scratch(options.folder) as top:
         database = top / "games.db"
         if "database" in options.only:
             _games.build(database, megabytes * _MB)
-        for _ in range(rounds):
+        for _ in range(options.rounds):
             if not options.quick:
                 subprocess.run(["sync", "-f", top], check=True)
             with running_pair(top, is_quick=options.quick) as pair:
                 for title, sample in one_round(pair, options.only, megabytes, database):
                     samples.setdefault(title, []).append(sample)
-                    print(f"  {title}: {sample.seconds:.2f} s, ssh {sample.ssh_seconds:.2f} s", flush=True)
-    head = [f"medians of {rounds}", "seconds", "over ssh", "ratio", "unencrypted", "ratio"]
-    head += ["user s/GB", "CPU s/GB", "sent", "peak MB"]
-    rows = [[title, *(f"{median(column):.2f}" for column in zip(*runs))] for title, runs in samples.items()]
+                    progress(f"{title}: {sample.seconds:.2f} s, ssh {sample.ssh_seconds:.2f} s")
+    head = [
+        "file",
+        "ringgossip, s",
+        "rsync over ssh, s",
+        "ratio",
+        "unencrypted rsync, s",
+        "ratio",
+        "our CPU, s",
+    ]
+    rows = [[title, *(f"{median(column):.1f}" for column in zip(*runs))] for title, runs in samples.items()]
     print(table(head, rows))
     return 0
 
