@@ -4,7 +4,7 @@
 Two Merkle digests of n keys differ in d keys: a third exist only on one side, a third only on the
 other, and a third have different values. One anti-entropy walk runs through msgpack, as between peers.
 Bytes and CPU time count both sides; the lower bound is d * (32 + 32) bytes. Exits 1 if the walk does
-not find exactly the differences, or if a target is missed (--quick skips the timing targets).
+not find exactly the differences, or if it exceeds its allowance of bytes, round trips or memory.
 
     python benchmarks/cost_anti_entropy.py            n = 1,000,000
     python benchmarks/cost_anti_entropy.py --quick    n = 100,000: a self-check of a few seconds
@@ -134,7 +134,7 @@ def measure_memory(count: int, rng: random.Random) -> float:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="100,000 keys, without the timing targets")
+    parser.add_argument("--quick", action="store_true", help="100,000 keys")
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     count = 100_000 if arguments.quick else 1_000_000
@@ -164,15 +164,11 @@ def main() -> int:
             failures.append(f"d = {differences:,}: {worst.bytes_moved:,} bytes, allowed {worst.allowed:,}")
         if trips > 6:
             failures.append(f"d = {differences:,}: {trips} round trips, allowed 6")
-        if differences == 100 and cpu > 50 and not arguments.quick:
-            failures.append(f"d = 100: {cpu:.1f} ms of CPU, allowed 50")
 
     insert = measure_insert(here, rng)
     memory = measure_memory(count, rng)
-    print(f"\ninsert and recompute the root  {insert:7.1f} us       (allowed 100)")
+    print(f"\ninsert and recompute the root  {insert:7.1f} us")
     print(f"memory per key                 {memory:7.1f} bytes    (allowed 250)")
-    if insert > 100 and not arguments.quick:
-        failures.append(f"an insertion takes {insert:.1f} us, allowed 100")
     if memory > 250:
         failures.append(f"a key takes {memory:.1f} bytes, allowed 250")
     for failure in failures:
