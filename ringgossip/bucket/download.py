@@ -85,6 +85,7 @@ class Download:
     def _read_links(self, content: Content | None) -> list[Link]:
         """Return the base and then the patches, oldest first."""
         links = []
+        # A `Form.SAME` version has the content of an older one, so it adds no data to read.
         needed = [stored for stored in self.chain if stored.form is not Form.SAME]
         for link in prefetched(self._read_link, needed, self._index.threads):
             if content is not None and (local := _held(content, link.description.record)) is not None:

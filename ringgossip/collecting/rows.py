@@ -1,4 +1,32 @@
-"""Copy the rows of games from the attached source into a collected database, all inside SQLite."""
+"""Copy the rows of games from the attached source into a collected database, all inside SQLite.
+
+Many nodes write games into SQLite databases of their own. The collector merges these *sources* into a
+*collected database*, whose schema is the union of theirs (`tables.py`). On our connection, `main` is the
+collected database, and one source is attached as `source`.
+
+A game is one row of the *root* table, such as `games`, plus its rows in the *child* tables, such as
+`game_moves`. A `Shape` (`games.py`) describes these tables as a source has them, each as a `Table`:
+
+- `link`: the column with the game's id. A game may have another id here than in its source.
+- `numbered`: an INTEGER primary key other than the game's id. Every source counts from 1, so the rows get new
+  numbers here.
+- `carried()`: all columns except those two.
+- `renamed`: a primary key that foreign keys point to. Its values, not its name, may change in the copy.
+- `refers`: the foreign keys to such a column, as (column, target table). They must get the new values too.
+
+`Stored` (`tables.py`) describes the same table in the collected database. A `Layout` is the set of (table,
+column) pairs that a game's sources have supplied; the column "" stands for the table itself. `MARK` is the
+column `excluded_from_training`, which users may set in the collected database.
+
+The statements work on a batch of games, through two temporary tables that `target.py` creates:
+
+    temp.plan(source_id, game_id, is_new)   each game: its id in the source, its id here, whether it is new
+    temp.renamed(name, old, new)            each `renamed` key: its table, its value in the source and here
+
+In the SQL, `plan` is a row of `temp.plan`, `theirs` a row of the source, and `ours` a collected row.
+`Shape.rows` returns the FROM clause that joins the first two. `limited` wraps a source's column so that an
+oversized value fails the statement on Python 3.10 too, which cannot set SQLite's own length limit.
+"""
 
 import sqlite3
 from collections.abc import Iterable, Sequence
@@ -13,7 +41,11 @@ class Copier:
     """Writes games from sources that share one schema. Valid until the collected schema changes."""
 
     def __init__(self, database: sqlite3.Connection, shape: Shape, constants: dict[str, Any]) -> None:
-        """Extend the collected schema to hold `shape`. `constants` replace these columns of the root."""
+        """Extend the collected schema to hold `shape`.
+
+        `constants` maps columns of the root table to values that are written instead of the source's, such as
+        the canonical spelling of `board_type`.
+        """
         self.shape = shape
         self._database = database
         self._constants = constants
@@ -41,7 +73,11 @@ class Copier:
             self._insert(table)
 
     def fill(self, source_id: Any, game: Any, missing: Layout) -> bool:
-        """Copy only the `missing` columns and tables of a game; return whether anything changed."""
+        """Copy only the `missing` columns and tables of a game; return whether anything changed.
+
+        A game was collected from a source with an older schema. Another source has the same game, with more
+        columns or tables.
+        """
         self._plan([(source_id, game, False)])
         absent = [table for table in self.shape.children if (table.name.lower(), "") in missing]
         # Rows that reference renumbered rows can only be copied together with those rows.
@@ -69,12 +105,15 @@ class Copier:
                 )
 
     def _plan(self, games: Iterable[tuple[Any, Any, bool]]) -> None:
+        """Make `games` the batch that the following statements work on."""
         self._database.execute("DELETE FROM temp.plan")
         self._database.executemany("INSERT INTO temp.plan VALUES(?, ?, ?)", games)
 
     def _match(self, table: Table) -> str:
         """Return the SQL condition that matches row `ours` to row `theirs`; empty without a usable key."""
         stored = self._stored[table.name]
+        # A move is identified by its game and `move_number`, whatever key its table declares. Other tables
+        # match by primary key, unless its values change in the copy: a row number, or a column in `refers`.
         key = ("move_number",) if table is moves_of(self.shape) else () if table.numbered else table.key
         if not key or {name for name, _ in table.refers} & set(key):
             return ""
@@ -83,9 +122,11 @@ class Copier:
         return " AND ".join((f"ours.{quoted(stored.link)} = plan.game_id", *pairs))
 
     def _is_upserted(self, table: Table) -> bool:
+        """Return whether a replaced game's rows are updated in place, instead of deleted and inserted."""
         return bool(self._stored[table.name].key and not table.numbered and self._match(table))
 
     def _delete_replaced(self, table: Table) -> None:
+        """Delete the child rows of the batch's replaced games, except those that `_insert` will update."""
         stored = self._stored[table.name]
         name = f"main.{quoted(table.name)}"
         where = f"{quoted(stored.link)} IN (SELECT game_id FROM temp.plan WHERE NOT is_new)"
@@ -138,7 +179,12 @@ class Copier:
         return f"({last}) + row_number() OVER (ORDER BY theirs.{quoted(table.numbered)})"
 
     def _rename(self, tables: Iterable[Table]) -> None:
-        """Assign new keys to rows that other rows reference, since keys from two files may collide."""
+        """Assign new keys to rows that other rows reference, since keys from two files may collide.
+
+        This only fills `temp.renamed`; `_values` applies it to the keys and to their foreign keys. A row
+        number continues after the highest one here. Any other key keeps its value, unless that is taken: then
+        it becomes `<key>~<game id>`.
+        """
         run = self._database.execute
         run("DELETE FROM temp.renamed")
         for table in tables:

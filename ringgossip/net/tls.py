@@ -203,7 +203,7 @@ class Verified:
     stream: TlsStream
     reader: FrameReader
     certificate: NodeCertificate
-    extension: Extension | None = None  # the order that the peer presented for its token
+    extension: Extension | None = None  # the signed extension of its join token that the peer presented
 
 
 class Handshaker:
@@ -214,7 +214,7 @@ class Handshaker:
         credentials: Credentials,
         extension_of: Callable[[NodeCertificate], Extension | None] = lambda certificate: None,
     ) -> None:
-        """`extension_of` returns the known order that extends a certificate's token."""
+        """`extension_of` returns the signed extension of a certificate's join token, if we know of one."""
         self._credentials = credentials
         self._extension_of = extension_of
         credentials.ssl_context(server=True).sni_callback = self._check_name
@@ -255,6 +255,7 @@ class Handshaker:
         verified: Verified | Refused | TlsStream | None = None
         try:
             verified = await self._handshake_tls(stream, address)
+            # On the HTTPS port, drain before closing: a TCP reset would hide our TLS alert from the client.
             if isinstance(verified, Refused) and context is not self._credentials.ssl_context(server):
                 await stream.end_refused()
             if isinstance(verified, Verified):
@@ -325,7 +326,7 @@ class Handshaker:
         return verified
 
     async def _hear_first(self, verified: Verified) -> Message:
-        """Return the peer's first message after any extension order, and check its certificate's dates."""
+        """Return the peer's first message after any token extension, and check its certificate's dates."""
         try:
             message = await _hear(verified)
             if isinstance(message, Extensions) and len(message.orders) == 1:

@@ -1,4 +1,4 @@
-"""Start a token node after its token's original end: only the members know whether it was extended."""
+"""When a node starts with an expired join token, wait to hear from members whether it was extended."""
 
 import time
 
@@ -17,6 +17,7 @@ _POLL = 0.05
 async def await_extension(core: PeerCore, certificate: NodeCertificate) -> None:
     """Return once our certificate is valid; raise `CredentialsError` if no member knows of an extension."""
     started = trio.current_time()
+    # Only a node that joined by token has a `grant`. `extended` applies any extension heard of so far.
     while certificate.grant is not None and expired(ours := core.query.extended(certificate), time.time()):
         waited = trio.current_time() - started
         if core.query.revocation(certificate) is not None:

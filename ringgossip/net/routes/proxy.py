@@ -49,7 +49,7 @@ class ProxyRoute:
     """Connects to the peer through a SOCKS5 proxy."""
 
     name = "proxy"
-    rests = False
+    rests = False  # After a failure this route is tried after the others, but is never skipped.
     max_cooldown = MAX_COOLDOWN
 
     def __init__(

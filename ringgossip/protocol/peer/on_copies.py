@@ -1,4 +1,22 @@
-"""Reactions to copies: ours appearing and disappearing, and other peers' reports about theirs."""
+"""Reactions to copies: ours appearing and disappearing, and other peers' reports about theirs.
+
+Each function passes one event to the state machines that it concerns, and returns their effects. `m` holds
+them all: `machines.py` shows the class of each, whose module explains it. These are easy to confuse:
+
+- `older_versions` finds the records of old versions, and fetches one for a user, as for `rollback`. `earlier`
+  replicates, unasked, the old versions that have data which the newest one lacks.
+- `offers` invites peers to download a version, and answers their invitations. `pushes` only reports whether
+  our new version has reached its first recipients.
+- `audience` says which peers hear of a routine version at once. The others get it later, from `batches`,
+  except for `batches.followers`: peers that have subscribed to all our routine records for a while.
+- `clean_ups` decides whether to keep a database's old version because rows were deleted from it since.
+- `survivors` chooses an older version to fall back on when the newest has no living holder.
+- `rules.weights` scores peers, for example to choose those that we gossip with or push a version to.
+
+A version is *routine* (`Record.is_routine`) if only the content of a growing file has changed; see
+`protocol/routine/`. `anchor_of` is equal for a non-routine version and all the routine ones that follow it.
+`replicas/claims.py` explains the *claims* that keep a copy, and the *causes* that remove one.
+"""
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.descent import descent_text
@@ -108,8 +126,12 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     m.bucket.kept.check(record, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
     m.expiry.check(record, now)
+    # The author allows this save to be undone, so the file that it replaced may now be an undo copy.
     if (m.versions.visible(record.key) or record).life.undoable:
         m.undo.changed(now)
+    # Have `earlier` check soon whether an old version here needs more copies. That may be so if the version
+    # before stays (`keeps_before`), if this one is itself old and has data that the newest may lack
+    # (`is_earlier`), or if either belongs to the last checkpoint whose files all survive (`is_last_whole`).
     is_earlier = record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record)
     is_last_whole = any(map(m.placement.is_of_last_whole_save, (record, before or record)))
     if keeps_before or is_earlier or is_last_whole:
@@ -171,7 +193,11 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
 
 
 def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
-    """Remove a copy, unless the guard objects now."""
+    """Delete a copy or move it into the trash; do nothing to it if it must stay.
+
+    A user may have pinned the copy since its removal was proposed. So the guard (`replicas/guard.py`), which
+    checks every removal against the copy's claims, decides at this moment.
+    """
     if m.guard.obstacle(leaving, now):
         # An upload to the bucket may have begun in the same wakeup, after the sweep that chose this copy.
         m.expiry.check(leaving.record, now)
@@ -179,11 +205,15 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     record = leaving.record
     names = tuple(sorted(map(m.membership.name_of, leaving.holders)))
     newest = m.versions.visible(record.key) == record
-    # The keepers of an outranked artifact may have only a later version than ours.
+    # Other trainers have saved `best.pth` since, and this node delivers theirs: this author's is *outranked*
+    # (`policy/ranking.py`). The nodes that go on holding it may have only a later version than ours, so ours
+    # goes into the trash if it can, like an expired copy or one that was kept for `rollback`.
     is_outranked = leaving.cause is Cause.SURPLUS and m.rules.is_outranked_for(m.me, record)
     goes_into_trash = (is_outranked or leaving.cause in (Cause.EXPIRED, Cause.UNDO_OVER)) and m.trash.takes(
         record
     )
+    # A move into the trash is reported only if it takes the file away from readers. They already do not get
+    # an outranked copy, or one that is *set aside*: deleted by its author, but kept here for `rollback`.
     was_delivered = newest and not is_outranked and not m.undo.is_set_aside(record.key)
     m.versions.lost(record, let_go=True)
     out: Out = []
@@ -191,6 +221,7 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
         m.rules.forget(record.key)
         m.backups.removed(leaving, now)
         may_return = leaving.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
+        # Otherwise persist the eviction, or we would download the listed version again.
         if not may_return and not m.catalog.is_unlisted(record.key):
             out += m.flags.evict(record)
     if leaving.cause is Cause.REDUNDANT:
@@ -228,7 +259,9 @@ def no_longer_held(m: Machines, record: Record, now: float) -> Out:
     out += m.serving.root_lost(record.root, now) + m.keep.gone(record)
     if m.undo.is_set_aside(record.key) and m.versions.visible(record.key) is None:
         out += m.undo.forget(record.key)
-        m.expiry.check(record, now)  # Its sidecars may go now.
+        # A model's sidecars, the small files that accompany it, stay as long as the model is here. Now that
+        # it is gone, schedule the sweep that removes expired copies.
+        m.expiry.check(record, now)
     if not m.replica_map.has(entry_of(record)):
         m.relaying.dropped(record, now)
     return out
@@ -271,7 +304,13 @@ def holding_received(m: Machines, message: Holding, sender: PeerId, source: Sour
 def availability_received(
     m: Machines, message: Have | NoChunks, sender: PeerId, source: Source, now: float
 ) -> Out:
-    """Handle a source's word on what it has. One that lacks a version may have a later, routine one."""
+    """Handle a peer's report of which chunks it can serve.
+
+    We download version 7 of a growing database, and a holder replies that it has none of it. It may have
+    replaced 7 by a routine version 8, whose record would reach us only with the next batch. So request the
+    newest record from that holder, unless we already have a later version to download (`pull.newer`).
+    """
+    # State 0 means "no chunks". `others` are the peers that the sender refers us to instead.
     is_absent = message.state == 0 if isinstance(message, Have) else not message.others
     pull = m.transfer.pull_of(message.root) if is_absent else None
     out: Out = []
@@ -319,6 +358,8 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
             out += m.survivors.copy_found(record.key, now)
             m.rules.copies_changed(record)
             m.eviction.holders_changed(record.key)
+            # We are a spot instance that would hold a growing file only as a backup, and a non-ephemeral node
+            # has it now. Cancel our download, unless it was requested or we want it for another reason.
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
                 out += [] if m.rules.wanting(record) else m.transfer.unwant(record.key, now)
             out += m.transfer.copy_confirmed(record.key, holder, now)
@@ -375,7 +416,11 @@ def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: 
 
 
 def pledged(m: Machines, message: Pledged, sender: PeerId, source: Source, now: float) -> Out:
-    """Handle a holder's answer to a drain or an eviction."""
+    """Handle a holder's answer to our request for a *pledge*: a promise to keep its copy for ten minutes.
+
+    We request pledges before we shut down (`drain`) and before we remove our own copy (`eviction`). The
+    answer does not say which of the two has sent the request, so both get it.
+    """
     m.drain.pledged(message, sender, now)
     return m.eviction.receive(message, sender, now)
 

@@ -1,8 +1,12 @@
 """Whether a version that this node holds has ended, and how.
 
-An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was retired. The
-catalog records that only for the artifact's newest version. Older versions usually end together with it, but
-there are two exceptions:
+An *artifact* is one name of one kind and author, such as node A's `games.db`; "the name" below means the
+same. Each publication is a *version* of it, with a sequence number and a signed `Record`. Many versions can
+be states of one growing *file*. If A deletes that file and creates another, one name has had two files.
+
+An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was *retired*:
+removed from the cluster by a signed order against that node or its join token. The catalog records that only
+for the artifact's newest version. Older versions usually end together with it, but there are two exceptions:
 
 - We hold version 9 of a database, and version 4 as a *predecessor*: an older version that is kept because
   later ones may lack some of its data. Version 4 can end alone, by age or by `withdraw --up-to 5`. That
@@ -11,7 +15,13 @@ there are two exceptions:
   `model.pth` is published later and expires, the offloaded version can stay.
 
 An artifact expires by age, or because its author signs a record that says so, as for a rotated checkpoint.
-Every record that ends a name has the flag `withdrawn`, so that flag can go with `Unlisted.EXPIRED` too.
+
+"Withdrawn" has three uses:
+
+- The command `withdraw` ends an artifact, or with `--up-to` only its older versions.
+- The flag `Record.withdrawn` is set in every record that ends a name, also in one that declares an expiry.
+- `Unlisted.WITHDRAWN` is the reason that is reported. A record that has the flag and declares an expiry is
+  reported as `Unlisted.EXPIRED` instead.
 """
 
 from collections.abc import Callable
@@ -43,10 +53,14 @@ class Endings:
     def ended(self, record: Record) -> str:
         """Return one word that says how a copy has ended; empty if it has not.
 
+        This decides which copies `gc` considers, and which ones a node that shuts down may leave behind.
+
         The word is a member of the string enum `Unlisted`, whose `NO` is the empty string; or `SUPERSEDED`
-        for a predecessor of a finished file, such as a model. After `withdraw --up-to 5`, a database's
-        predecessor 4 is "withdrawn" while version 9 is listed. So is one from before an expiry of its name,
-        because `life.since` does not say how the name had ended.
+        for a predecessor of a finished file, such as a model.
+
+        After `withdraw --up-to 5`, a database's predecessor 4 is "withdrawn" while version 9 is listed. The
+        result is the same if the name expired at version 5 and was then published again: `life.since` stores
+        only the sequence at which the name ended, and not why.
         """
         newest = self._catalog.get(record.key)
         if newest is None:
@@ -64,7 +78,7 @@ class Endings:
         """Return whether a version has ended in a way that shows that its data is no longer wanted.
 
         A withdrawal or an expiry shows that. A newer model does not, nor does the retirement of the author's
-        machine.
+        machine. `guard.py` lets such a copy be evicted even if no other node has one, unless it is offloaded.
         """
         newest = self._catalog.get(record.key)
         is_withdrawn = newest is not None and newest.withdrawn
@@ -90,14 +104,20 @@ class Endings:
         because each version restarts the lifetime. So each earlier file expires separately. A JSON Lines
         version ages from its own publication. Otherwise all versions of one file (an *epoch*) age together,
         from the publication of the last of them that we hold.
+
+        An outlived version may be removed although its name is listed (`Cause.OUTLIVED`). This node neither
+        offers it to other nodes nor accepts an offer of it.
         """
         newest = self._catalog.get(record.key)
         if newest is None or not newest.expires_at or not self._caught_up():
             return False
         last = record
         if not record.is_jsonl:
+            # `is_separate`: the two versions are different files that had this name, not states of one file.
             is_earlier_file = descent(record, newest).is_separate
-            if not is_earlier_file or outlasts_expiry(record, newest):  # An offloaded file stays.
+            # `outlasts_expiry`: the file was offloaded to be kept for good, so a later file's lifetime does
+            # not apply to it.
+            if not is_earlier_file or outlasts_expiry(record, newest):
                 return False
             epoch = (
                 held for held in self._versions.held(record.key) if not descent(record, held).is_separate
@@ -108,7 +128,12 @@ class Endings:
         return 0 < ends_at <= self._catalog.expired_until
 
     def outlasts_its_name(self, record: Record) -> bool:
-        """Return whether a version was offloaded, and a later file of its name has expired or was renamed."""
+        """Return whether a version was offloaded, and a later file of its name has expired or was renamed.
+
+        `ended` reports such a version as ended, with its name. But the cluster may have the only copies of
+        it, so `guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies only to a version
+        that is pinned, or has neither a lifetime nor a series of its own (`outlasts_expiry`).
+        """
         newest = self._catalog.get(record.key)
         if newest is None or not outlasts_expiry(record, newest):
             return False

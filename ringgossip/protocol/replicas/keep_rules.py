@@ -7,7 +7,8 @@ A node with `newest: 2` joins a cluster that has `step-1` to `step-500`. It shou
 checkpoints only to evict them. So each kind has two windows (`keep_window.py`): one over the copies that are
 here, and one over those that would be here after all downloads. A version beyond the second is treated as
 already evicted. It is downloaded only if a user requests it, if a `deliver:` folder needs it
-(`delivery_needs.py`), or if a peer offers it because it needs a keeper.
+(`delivery_needs.py`), or if a peer offers it because too few copies exist. Even when every node's `keep:`
+excludes a version, a few nodes must go on holding it: its *keepers* (`eviction.py`).
 
 Once a window overflows, this node announces that it has reached its limit. Until then it wants every version,
 and other holders may rely on it as on a node without `keep:`.
@@ -15,6 +16,11 @@ and other holders may rely on it as on a node without `keep:`.
 A version's age runs from the earlier of its publication and the time this node first saw its record. The
 first-seen time matters, and is stored, only for records of 0.1.0 and 0.2.0, which have no publication time,
 and for authors whose clock is ahead.
+
+An artifact's *visible* version is the newest complete one on this node. Its *current* version is the one to
+download: the catalog's newest or, if all its holders are gone, an older one. If none can be downloaded, the
+artifact is *lost* (`survivors.py`). It has *ended*, or is *unlisted*, once it has expired, was withdrawn, or
+its author was retired (`endings.py`).
 """
 
 from collections.abc import Iterable
@@ -32,14 +38,16 @@ from ringgossip.protocol.replicas.claims import Claim
 from ringgossip.protocol.replicas.keep_window import Dated, Window
 
 _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
+# A claim is a reason to hold a copy (`claims.py`). A copy counts against `keep:` only if it has one of these.
+# An old version that stays only for `rollback`, or until a peer has finished downloading it, does not count.
 _COUNTED: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
 
 
 class _Windows(NamedTuple):
     """The windows of one kind."""
 
-    held: Window
-    expected: Window
+    held: Window  # the copies that are here
+    expected: Window  # one version per artifact: what would be here after all downloads
 
 
 class KeepRules:
@@ -51,6 +59,8 @@ class KeepRules:
         self._timing = context.settings.replicas
         self._transfer = context.transfer
         self._clock = context.clock
+        # This node's whole replication policy (`policy/rules.py`), which decides what to download. A local
+        # variable `rules` is only a list of `keep:` entries.
         self._rules = context.rules
         self._flags = context.flags
         self._versions = context.versions
@@ -66,6 +76,7 @@ class KeepRules:
         self._reached: dict[str, None] = {}  # the kinds whose windows have overflowed
         self._exceeding: dict[Record, None] = {}  # copies that have left their window since `take_exceeding`
         self._overtaken = Worklist[Record]()  # versions that have left it while they waited for download
+        # Caches the result of `kept_away`, which may have to scan many records.
         self._away = Survey[dict[str, int]]()
         self._due = NEVER
 
@@ -102,13 +113,13 @@ class KeepRules:
             self._first_seen[record.key] = older | {record.sequence: self._time}
 
     def archived(self, key: ArtifactKey) -> None:
-        """Forget an artifact that has ended."""
+        """Forget the first-seen times of an ended artifact, whose record has moved from memory to disk."""
         self._first_seen.pop(key, None)
 
     def gone(self, record: Record) -> Out:
         """Forget when we first saw a version that we no longer hold, unless it is the catalog's newest.
 
-        The time on disk is cleared once we have no current copy of the artifact.
+        The time on disk is cleared once we have no visible version of the artifact.
         """
         key = record.key
         if self._catalog.get(key) != record:
@@ -176,6 +187,9 @@ class KeepRules:
     def changed(self, key: ArtifactKey, now: float) -> None:
         """Update the windows after a change of an artifact's record, rank, pin, or copies here.
 
+        The *rank* matters when several authors publish one name, such as `best.pth`: this node may no longer
+        want a version that other authors' versions have outranked (`policy/ranking.py`).
+
         Older versions kept next to a newer one (`name@sequence`) count like any other; otherwise one origin
         could fill every disk with them.
         """
@@ -194,6 +208,8 @@ class KeepRules:
         newest = self._catalog.in_memory(key.hash)
         if newest is None or self._catalog.unlisted(newest) or self._placement.current(newest) is None:
             return None
+        # `takes` checks only our role, `want:`, filters and the rank. Unlike `wanting`, it ignores `keep:`,
+        # so the windows do not depend on their own result.
         return newest if self._rules.takes(newest) else None
 
     def _crossed(self, kind: str, held: list[Record], expected: list[Record], now: float) -> None:
@@ -202,7 +218,9 @@ class KeepRules:
         self._exceeding |= {record: None for record in held if record in windows.held.beyond}
         for record in expected:
             if record not in windows.expected.beyond:
-                self._rules.reconsider(record, now)  # Newer versions have ended, or are lost.
+                # It fits again, as when newer versions have ended or are lost. Have the policy decide anew
+                # whether to download it.
+                self._rules.reconsider(record, now)
             elif self._transfer.wanted(record.key) == record:
                 self._overtaken.add(record)
                 self._due = min(self._due, now)
@@ -217,21 +235,26 @@ class KeepRules:
         self._sort_next(now)
         out: Out = []
         for record in filter(self._is_needless, self._overtaken.take(self._timing.scan_batch)):
+            # Cancel it only if it still waits. A download that has reserved its disk space continues.
             out += self._transfer.unwant(record.key, now, running=False)
         self._due = now + self._timing.scan_pause if self._unsorted or self._overtaken else NEVER
         if self._has_postponed and not self._unsorted:
             self._has_postponed = False
-            self._rules.rescan(now)
+            self._rules.rescan(now)  # The windows are complete: reconsider the downloads that we skipped.
         kinds = tuple(sorted({*self._reached, *(self._rules.limited_kinds if self._unsorted else ())}))
         return out if kinds == self._rules.limited_kinds else [*out, LimitsReached(kinds)]
 
     def _is_needless(self, record: Record) -> bool:
         """Return whether a waiting download is beyond `keep:` by now, and has enough copies without ours.
 
-        A newcomer learns of the old games in no order, so many of them seem to be among the newest at first.
+        A node with `newest: 2` joins, and receives the records of 500 databases in arbitrary order. It queues
+        number 17, which is among the newest two that it knows so far. Once it learns of 499 and 500, that
+        download is needless, unless 17 has fewer replicas than `copies` requires (`is_unplaced`).
         """
         if self._catalog.get(record.key) != record or self._placement.is_unplaced(record):
             return False
+        # `wanting` is the policy's final decision. Its refusal has the code "evicted" if `keep:` excludes the
+        # version or we have evicted it before, and neither a user nor `deliver:` needs it.
         return getattr(self._rules.wanting(record), "code", "") == "evicted"
 
     def next_wakeup(self) -> float:
@@ -274,12 +297,15 @@ class KeepRules:
         return record in window.beyond or window.excludes(self._dated(record))
 
     def kept_away(self, now: float) -> dict[str, int]:
-        """Return for each kind how many artifacts this node lacks because of `keep:`."""
+        """Return for each kind how many artifacts this node lacks because of `keep:`.
+
+        The result may be slightly stale: it is cached for a time that grows with the records to scan.
+        """
         beyond = {kind: windows.expected.beyond for kind, windows in self._windows.items()}
         visible = self._versions.visible
         return self._away.get(
             lambda: {kind: sum(visible(record.key) is None for record in beyond[kind]) for kind in beyond},
             count=sum(map(len, beyond.values())),
             now=now,
-            situation=self._built_for,
+            situation=self._built_for,  # A change of the settings invalidates the cache at once.
         )
