@@ -252,7 +252,8 @@ def enter_namespace() -> bool:
     """Restart this program in a network namespace that has only loopback; return whether it is in one."""
     if os.environ.get(_IN_NAMESPACE):
         return True
-    unshare = ["unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    as_user = ["--map-current-user", "--keep-caps"] if os.getuid() else []
+    unshare = ["unshare", "--net", *as_user, "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     with contextlib.suppress(FileNotFoundError):
         if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode == 0:
             os.execvpe(unshare[0], [*unshare, sys.executable, *sys.argv], os.environ | {_IN_NAMESPACE: "1"})

@@ -117,6 +117,7 @@ def main() -> int:
     print(table(["ended records", "CPU s to start", "MB", "peak MB"], rows))
     if signed:
         rows = [[f"{one:,}", *(f"{value:.1f}" for value in first_model(one))] for one in (0, signed)]
+        print()
         print(table(["ended records", "s to a new node's model", "records that it had by then"], rows))
     return 0
 
