@@ -17,6 +17,7 @@ from ringgossip.content.pointers import KEPT_VERSIONS, MAX_POINTER_BYTES, Target
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.shards import INDEXES, Save, index_of, save_of, shard_count, shard_names
+from ringgossip.protocol.catalog.drafts import takes_name_back
 from ringgossip.protocol.catalog.rollback import was_rolled_back
 from ringgossip.protocol.peer import PeerCore
 
@@ -48,15 +49,20 @@ class SaveStatements:
         return None if record is None or self._core.query.unlisted(record) else record
 
     def of(
-        self, files: list[SavedFile], earlier: Iterable[str], may_be_older: Collection[str]
+        self,
+        files: list[SavedFile],
+        earlier: Iterable[str],
+        may_be_older: Collection[str],
+        overwritten: Collection[str],
     ) -> dict[str, Statement]:
         """Return name -> statement for files that a scan of their folder has grouped into one save.
 
         `earlier` names the files of that save that were sent before. `may_be_older` names those for which the
         method of that name is true. The cluster may prefer the version that it has, so they are not treated
-        as changed, and no reader waits for them.
+        as changed, and no reader waits for them. `overwritten` names those with `Draft.is_overwritten`.
         """
-        changed = [file for file in files if self._gets_a_version(file) and file.name not in may_be_older]
+        saved = (file for file in files if file.name not in may_be_older)
+        changed = [file for file in saved if self._gets_a_version(file, file.name in overwritten)]
         return self._of(files, changed, earlier)
 
     def of_commit(self, files: list[SavedFile], earlier: Iterable[str]) -> dict[str, Statement]:
@@ -109,7 +115,7 @@ class SaveStatements:
         known = self._core.query.latest(self._kind, name)
         return known is not None and (known.origin != self._core.name or known.life.modified_ns > modified_ns)
 
-    def _gets_a_version(self, file: SavedFile) -> bool:
+    def _gets_a_version(self, file: SavedFile, is_overwritten: bool) -> bool:
         """Return whether publishing this file will create a new version.
 
         It will not if this node may not publish the name, or if the content is unchanged or was rolled back.
@@ -120,7 +126,10 @@ class SaveStatements:
             return False
         if known is None or known.life.expired:
             return True
-        return not (known.root == file.root or was_rolled_back(known, file.root))
+        if known.root != file.root:
+            return not was_rolled_back(known, file.root)
+        latest = self._core.query.latest(self._kind, file.name)
+        return is_overwritten and not self._core.query.unlisted(known) and takes_name_back(known, latest)
 
     def _is_new_label(self, index: str, label: Save | None, changed: list[SavedFile]) -> bool:
         """Return whether an index needs a new version because one of its shards has changed."""

@@ -883,6 +883,7 @@ class Draft:
     is_undated: bool = False  # It may be an old copy with a new file time, so it must displace nothing.
     follows_ns: int | None = None  # the mtime of the model that its shared folder had before; 0 for none
     has_runs: bool = False  # A job saves it, which resumes after each start: `catalog/going_back.py`.
+    is_overwritten: bool = False  # A scan saw a program write the file, so it is a save whatever its bytes.
 
 
 @frozen

@@ -15,6 +15,7 @@ import yaml
 from waiting import until_async
 
 import ringgossip
+from ringgossip.content.saves import partners_of
 from ringgossip.events import AuthorChanged
 from ringgossip.identity.authority import retire
 from ringgossip.storage.published.private_copies import PrivateCopies
@@ -290,3 +291,90 @@ async def test_only_other_content_is_reported_as_a_change_of_author(start, a, b,
     await until_async(lambda: len(listed(p)) == 2)
     await promote(a, p)
     assert sum(isinstance(event, AuthorChanged) for event in events) == 1
+
+
+# --- going back to a model of one's own -----------------------------------------------------------
+
+MIRROR = {"share": [MODELS | {"mirror": True}], "deliver": [MODELS], "copies": 1}
+
+
+def copy_back(machine, content, modified_ns, name=NAME):
+    """Overwrite a model in place, with its earlier modification time, as `shutil.copy2` does."""
+    path_of(machine, name).write_bytes(content)
+    os.utime(path_of(machine, name), ns=(modified_ns, modified_ns))
+
+
+@pytest.mark.parametrize("pause", [1, 60])
+@pytest.mark.parametrize("settings", [WRITER, TRAINER, MIRROR], ids=["share", "replace", "mirror"])
+def test_trainer_that_copies_its_earlier_model_back_makes_it_count(settings, pause, tmp_path):
+    @on(a=settings, b=settings, p=READER)
+    async def story(start, a, b, p):
+        readers = [a, b, p] if "deliver" in settings else [p]
+        good = await promote(a, *readers)
+        modified_ns = path_of(a).stat().st_mtime_ns
+        await trio.sleep(30)
+        time.sleep(0.03)  # until a new file has another time
+        await promote(b, *readers)
+        await trio.sleep(pause)
+        if "deliver" not in settings:  # Its file is still the good one, so only the time shows the write.
+            modified_ns = time.time_ns()
+        copy_back(a, good, modified_ns)
+        await trio.sleep(300)
+        assert has(a, good) and all(has(reader, good) for reader in readers)
+
+    story(tmp_path)
+
+
+@pytest.mark.parametrize("settings", [TRAINER, MIRROR], ids=["replace", "mirror"])
+def test_delivery_does_not_overwrite_an_earlier_model_before_it_is_published_again(settings, tmp_path):
+    slow = settings | {"share": [settings["share"][0] | {"settle_seconds": 60}]}
+
+    @on(a=slow, b=settings, p=READER)
+    async def story(start, a, b, p):
+        good = await promote(a, b, p)
+        await trio.sleep(30)
+        await a.stop(cleanly=True)
+        bad = await promote(b, p)
+        # A file of its own stands in for the delivery, as a symlink to a delivered model does.
+        os.utime(write(a, bad), (time.time() - 86400,) * 2)
+        await start(a)
+        await trio.sleep(200)
+        assert query(a).latest("models", NAME).origin == "b"
+        path_of(a).write_bytes(good)
+        await trio.sleep(400)
+        assert has(a, good) and has(p, good)
+
+    story(tmp_path)
+
+
+@on(a=MIRROR, b=MIRROR, p=READER)
+async def test_unchanged_file_of_a_save_replaces_that_of_another_trainer_together_with_it(start, a, b, p):
+    for trainer, config in (a, b"small"), (b, b"large"), (a, b"small"):
+        time.sleep(0.03)  # until a new file has another time
+        write(trainer, config, "config.txt")
+        await promote(trainer, p)
+        assert has(p, config, "config.txt")
+        await trio.sleep(30)
+    assert "config.txt" in partners_of(query(a).latest("models", NAME))
+
+
+@on(a=WRITER, b=WRITER, p=READER)
+async def test_chmod_does_not_make_an_outranked_model_count(start, a, b, p):
+    await promote(a, p)
+    time.sleep(0.03)  # until a new file has another time
+    await promote(a, p)
+    later = await promote(b, p)
+    path_of(a).chmod(0o600)
+    await trio.sleep(60)
+    assert has(p, later)
+
+
+@on(a=WRITER, p=READER)
+async def test_model_that_another_node_has_rolled_back_does_not_return_by_a_touch(start, a, p):
+    good, _ = [await promote(a, p) for _ in range(2)]
+    await p.peer.rollback("models", NAME, to=1)
+    await until_async(lambda: has(p, good) and query(a).latest("models", NAME).origin == "p")
+    time.sleep(0.03)  # until the file gets another time
+    path_of(a).touch()
+    await trio.sleep(60)
+    assert has(p, good)

@@ -82,6 +82,7 @@ class Seen:
     left_at: float | None = None  # when its save was sent, if that was too large for one batch
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
+    overwritten_at: float = -math.inf  # the last scan that found another size or mtime than the one before
     last_found: float = 0.0  # the time of the last scan that found it
     content: Target | None = None  # its name and hash when `done` was set, unless it was refused
     target: Target | None = None  # for a pointer: the version that it refers to
@@ -115,6 +116,15 @@ class Seen:
         """Whether a program has written it since it was first found. `chown -R` changes only ctimes."""
         is_same = self.done is not None and self.done.same_file(self.signature)
         return self.since > self.first_found and not is_same
+
+    @property
+    def is_overwritten(self) -> bool:
+        """Whether a program has written it since its last publication, perhaps with the same bytes.
+
+        A new ctime or inode number does not show that: `chown -R` changes the first, and a remount of some
+        file systems the second.
+        """
+        return self.overwritten_at > self.done_at and not self.preexisting
 
     @property
     def is_in_doubt(self) -> bool:
@@ -387,6 +397,8 @@ class Settling:
         elif seen.signature != signature:
             if seen.done == seen.signature:
                 seen.changed_at = now
+            if (signature.size, signature.mtime) != (seen.signature.size, seen.signature.mtime):
+                seen.overwritten_at = now
             seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
             seen.signature = signature
             seen.since = now

@@ -12,6 +12,7 @@ version, or than the source of our own newest one: say, a model from a rented ma
       had a predecessor; any file of a first scan        until alone for ten seconds
     a leftover beside our own version                  publish nothing                     _is_own_leftover
     what our newest record already says                publish nothing                     _same
+    the same, saved anew after another author's save   publish it, so that it counts       _same
     anything without a valid right to it               refuse                              _refusal
     a leftover beside another author's version         stamp 0, which displaces nothing    _stamp
     new retention terms, an expiry, or a rename        keep the stamp, and so the winner   _stamp
@@ -65,6 +66,7 @@ from ringgossip.protocol.catalog.drafts import (
     is_found_again,
     is_leftover,
     restating,
+    takes_name_back,
     with_epoch,
     with_offload_mark,
 )
@@ -528,6 +530,8 @@ class Authorship:
         if known.life.renamed and not draft.life.renamed:
             return False  # The file has its old name again.
         if draft.revive and self._is_worth_repeating(known, draft):
+            return False
+        if draft.is_overwritten and takes_name_back(known, self._catalog.latest(known.kind, known.name)):
             return False
         is_equal = known.root == draft.root and known.metadata == dict(draft.metadata)
         return is_equal and known.store == self._store and self._inventory.holds(known)

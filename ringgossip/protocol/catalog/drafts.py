@@ -206,6 +206,18 @@ def restating(known: Record, draft: Draft) -> Draft:
     return replace(draft, life=life, stamp=known.stamp, is_undated=False)
 
 
+def takes_name_back(ours: Record, latest: Record | None) -> bool:
+    """Return whether saving the content of our version once more would replace another author's.
+
+    Trainer A promotes a good model, and trainer B a bad one under the same name. A then copies the good one
+    back. Its own record has those bytes already, but readers get B's until A signs them again. A `rollback`
+    is not replaced like that: its record does not say whose content it has rejected, and it may be ours.
+    """
+    if latest is None or latest.root == ours.root or KINDS[ours.kind].live:
+        return False
+    return not is_rollback(latest)
+
+
 def has_gone_back(draft: Draft, known: Record) -> bool:
     """Return whether a finished file is older than the one from which we made our newest version."""
     if known.withdrawn or KINDS[known.kind].live or is_rollback(known):

@@ -84,6 +84,7 @@ class MirroredSaves:
                     statement=stated.get(name, NO_STATEMENT),
                     published_at=0 if left_at is None else int(1000 * self._core.query.wall(left_at)),
                     answered=partial(self._answered, name, seen.signature, now),
+                    is_overwritten=seen.is_overwritten,
                 )
             )
         return found
@@ -96,7 +97,8 @@ class MirroredSaves:
             if self._settling.seen[name].preexisting and statements.may_be_older(name, file.modified_ns)
         }
         saved = [SavedFile(name, file.manifest.root, file.manifest.size) for name, file in files.items()]
-        return statements.of(saved, batch.earlier, may_be_older)
+        overwritten = {name for name in batch.names if self._settling.seen[name].is_overwritten}
+        return statements.of(saved, batch.earlier, may_be_older, overwritten)
 
     def _answered(
         self, name: str, signature: Signature, started: float, answer: Published | PublishRefused

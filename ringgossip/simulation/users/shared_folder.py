@@ -109,10 +109,9 @@ class SharedFolder:
             if self._files.all[share.kind, name].is_cut:
                 continue
             if not share.after or assign_target(name, seen.signature, settling, self._entries, records, now):
-                seen.done = seen.signature
-                result.append(
-                    Found((share.kind, name), seen.preexisting, settling.revives(name), seen.target)
-                )
+                file = Found((share.kind, name), seen.preexisting, settling.revives(name), seen.target)
+                result.append(file._replace(is_overwritten=seen.is_overwritten))
+                seen.done, seen.done_at = seen.signature, now
         return result
 
     def flush(self) -> float:

@@ -58,6 +58,7 @@ class Found(NamedTuple):
     statement: Statement = NO_STATEMENT
     published_at: int = 0  # of a save, in Unix milliseconds
     answered: _Then = _nothing
+    is_overwritten: bool = False
 
 
 class User:
@@ -150,6 +151,7 @@ class User:
         lifetime: int = 0,
         revive: bool = True,
         preexisting: bool = False,
+        is_overwritten: bool = False,
         restores: bool = False,
         offloaded: bool = False,
         is_shared: bool = False,
@@ -172,6 +174,7 @@ class User:
                 partial(
                     again,
                     preexisting=preexisting,
+                    is_overwritten=is_overwritten,
                     restores=restores,
                     offloaded=offloaded,
                     committed=committed,
@@ -225,6 +228,7 @@ class User:
             restores=restores,
             scanned=not revive,
             forced=committed is not None,
+            is_overwritten=is_overwritten,
         )
         self._world.submit(node.index, replace(draft, begun_again=self._is_begun_again(name, file)), manifest)
 
@@ -240,6 +244,7 @@ class User:
             versions=KEPT_VERSIONS if found.target else found.statement.versions or None,
             revive=found.revive or found.statement.revives,
             preexisting=found.preexisting,
+            is_overwritten=found.is_overwritten,
             is_shared=True,
             target=found.target,
             statement=found.statement,

@@ -258,6 +258,9 @@ class Delivery:
             published = Content.of(order.published)
             has_published = self._ownership.has(self._path, users, published) or self._links_to(published)
             if has_published and not self._has_other_share():
+                is_saved_again = self._ownership.was_replaced(self._path, order.published)
+                if is_saved_again and self._ownership.rest_seconds(self._path, users) < order.grace:
+                    raise Unsettled("it may be a new save")
                 return Found(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new, self._why_newer())
         return Found(users)

@@ -57,7 +57,7 @@ class Order:
     equal_paths: frozenset[str] = frozenset()  # of other names with this content; a symlink to one stays
     settle: float = 0.0  # Seconds for which a user's file must be unchanged before either of these.
     # In a shared folder: further seconds for that file to be published, unless it has the content of
-    # `published`, our own newest version of this name.
+    # `published`, our own newest version of this name, and no later version has been at the path.
     grace: float = 0.0
     published: Record | None = None
     copied: Record | None = None  # Nor does a file wait that `dedupe` has taken for a copy of this version.

@@ -17,6 +17,9 @@ from typing import Final, NamedTuple
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip._base.paths import exists, is_dir
+from ringgossip.content.order import is_older
+from ringgossip.content.record import Record
+from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, Files
 from ringgossip.storage.delivery.contents import has_content, is_partly_deleted, signature_at
 from ringgossip.storage.delivery.ledger import Ledger
@@ -243,10 +246,22 @@ class Ownership:
     def _settle_seconds(self, path: str, signature: Signature, order: Order) -> float:
         if path != order.path:
             return order.settle  # A sidecar is not published on its own.
-        known = filter(None, (order.published, order.copied))
-        if any(self.has(path, signature, Content.of(version)) for version in known):
+        known = (version for version in (order.published, order.copied) if version is not None)
+        still_there = (version for version in known if not self.was_replaced(path, version))
+        if any(self.has(path, signature, Content.of(version)) for version in still_there):
             return order.settle
         return order.settle + order.grace
+
+    def was_replaced(self, path: str, version: Record) -> bool:
+        """Return whether `path` has had a later version than this one.
+
+        A user's file that has this version's content is then not the file that was published. The user has
+        gone back to that model, which is a new save, and needs the time to be published.
+        """
+        entry = self._ledger.entries.get(path)
+        if entry is None or not entry.sequence or version.stamp == LEFTOVER_STAMP:
+            return False  # A leftover ranks below the versions that were there before it.
+        return is_older(version, entry)
 
     def require_own_parents(self, path: str) -> list[str]:
         """Raise `Blocked` unless all between the folder and `path` are plain folders; return missing ones."""
