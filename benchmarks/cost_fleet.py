@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Measure a trainer and its players, set up with the README's two commands and nothing else.
 
-python benchmarks/cost_fleet.py                 40 players, two rounds: 7 minutes
+python benchmarks/cost_fleet.py                 40 players, two rounds: 10 minutes
 python benchmarks/cost_fleet.py --players 10 --rounds 60 --seconds 60 --replace 1    an hour of churn
 python benchmarks/cost_fleet.py --quick         3 players: a self-check
 
-Each player starts with a database of 20 MB, and adds a game of 24 KB every 10 s through a new connection.
+Each player starts with a database of 20 MB, and adds a game of 24 KB every 30 s through a new connection.
 Each round begins with a checkpoint of 1 MB. In every round but the first, the oldest players get SIGTERM and
 lose their disks, and new ones join.
 
@@ -243,7 +243,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--players", type=int, default=40)
     parser.add_argument("--mb", type=float, default=20, help="of each of the first databases")
-    parser.add_argument("--every", type=float, default=10, help="seconds between two games of a player")
+    parser.add_argument("--every", type=float, default=30, help="seconds between two games of a player")
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=90, help="of a round")
     parser.add_argument("--replace", type=int, default=4, help="players in each later round")

@@ -12,7 +12,7 @@ Syncthing is `--syncthing`, or found on the PATH. The benchmark then moves into 
 own (`unshare`, `ip`). Without Syncthing, ringgossip is measured alone.
 
     python benchmarks/transfer_share_to_deliver.py
-        1 GiB, and 5,000 files of 10 KB; 3 rounds: 6 minutes
+        1 GiB, and 5,000 files of 10 KB; 3 rounds: 9 minutes
     python benchmarks/transfer_share_to_deliver.py --quick    16 MiB and 100 files, 1 round: a self-check
 """
 
