@@ -25,7 +25,7 @@ from ringgossip.content.certificates import Certificates
 from ringgossip.content.record import MAX_SEQUENCE
 from ringgossip.protocol.membership.member_states import MemberStates
 honest = Catalog.sequence_after
-Certificates.ended = lambda self, certificate: None
+Certificates.revocation = lambda self, certificate: None
 Catalog.sequence_after = lambda self, key: MAX_SEQUENCE if "blocked" in key.name else honest(self, key)
 MemberStates._settle_name = lambda self, card, certificate, now: []
 main()
