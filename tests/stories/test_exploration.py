@@ -562,3 +562,22 @@ def test_unpin_during_a_publication_does_not_give_it_the_lifetime_of_the_version
     """)
     assert ending.listed("b") == ["a/file@4"]
     assert not ending.node("b").core.query.latest("models", "file").life.pinned
+
+
+def test_download_that_is_cancelled_as_it_is_announced_keeps_no_copy_on_a_neighbour() -> None:
+    # The returning author starts two timers of one second on d: a rescan, which cancels the download of
+    # step-2, and the delay after which that download is announced to b.
+    story = """
+        peers:
+          - {name: a, retention: [{kind: models, match: step-*, newest: 1}]}
+          - {name: b}
+          - {name: d, keep: [{kind: models, newest: 1}], down: 12 KB/s}
+        network: {latency: 0.002, carrier: fluid}
+        safety: 73
+        workload:
+          - replace: {peers: a, backup: 10.38, seconds: 1, at: 11.53}
+          - publish: {by: a, name: step-2, size: 64 KiB, chunk_size: 16 KiB, at: 19.53}
+          - publish: {by: a, name: step-3, size: 64 KiB, at: 24.53}
+        faults: [{partition: {at: 11.5, group: [a], seconds: 15}}]
+    """
+    assert play(story, seed=98).held("b") == ["a/step-3@1"]

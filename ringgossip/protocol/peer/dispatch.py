@@ -191,7 +191,11 @@ def receive(
 
 
 def finish(m: Machines, out: core.Out, now: float, scope: Scope = ALL) -> list[core.Effect]:
-    """End an input that may have moved the deadlines of `scope`; return all its effects, in order."""
+    """End an input that may have moved the deadlines of `scope`; return all its effects, in order.
+
+    A notice's effects take its position in `out`, so they precede later items that were decided before them.
+    If a notice may undo what another state machine is about to decide, finish it before calling that machine.
+    """
     if scope:
         m.schedule.touch(scope)
     for item in out:

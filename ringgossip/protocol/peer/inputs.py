@@ -100,11 +100,15 @@ class PeerCore:
             # Only events are news to the tasks; their other effects must not resume them for ever.
             m.tasks.changed = any(type(effect) is Tell for effect in effects)
             return effects
-        out, scope = m.schedule.wake(now)
-        if scope is ALL:
-            out += on_copies.drop_superseded(m, now)
-            out = on_records.compared(m, out, now)
-        return finish(m, out, now, scope)
+        due, scope = m.schedule.to_wake(now)
+        effects = []
+        # Each timer is finished before the next one runs. One timer may cancel a download that another would
+        # announce to neighbours. Finished together, they would send the cancellation before the announcement,
+        # and the neighbours would keep their copies for a download that no longer exists.
+        for machine in due:
+            effects += finish(m, machine.wake(now), now, scope)
+        out = on_records.compared(m, on_copies.drop_superseded(m, now), now) if scope is ALL else []
+        return effects + finish(m, out, now, scope)
 
     def next_wakeup(self) -> float:
         """Return when `wake` must be called at the latest."""

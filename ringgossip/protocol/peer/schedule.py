@@ -5,10 +5,10 @@ cost more than most inputs do. The earliest deadline is therefore cached in nest
 names the widest scope whose deadlines it may have moved. `tests/simulation/test_waking.py` checks the cache.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 
-from ringgossip.protocol.core import Machine, Out
+from ringgossip.protocol.core import Machine
 from ringgossip.protocol.requests.tasks import Tasks
 
 
@@ -24,7 +24,7 @@ MEMBERSHIP, TRANSFERS, ALL = Scope
 
 
 class Schedule:
-    """Finds the earliest deadline of all state machines, and wakes those that are due."""
+    """Finds the earliest deadline of all state machines, and those that are due."""
 
     def __init__(
         self,
@@ -38,7 +38,11 @@ class Schedule:
         """`timed` is in wake order and includes `of_transfers`. `extra` is a deadline of the caller's."""
         self._membership = membership
         self._tasks = tasks
-        self._machines = {TRANSFERS: tuple(of_transfers), ALL: (membership, *timed)}
+        self._machines = {
+            MEMBERSHIP: (membership,),
+            TRANSFERS: tuple(of_transfers),
+            ALL: (membership, *timed),
+        }
         self._transfer_deadlines = tuple(machine.next_wakeup for machine in of_transfers)
         self._other_deadlines = (
             extra,
@@ -64,20 +68,17 @@ class Schedule:
             rest = min(rest, self._tasks.next_wakeup())
         return due if due < rest else rest
 
-    def wake(self, now: float) -> tuple[Out, Scope]:
-        """Wake the state machines that are due; return their output, and the scope that was visited."""
+    def to_wake(self, now: float) -> tuple[Iterator[Machine], Scope]:
+        """Return the state machines that are due, in wake order, and the scope that they are taken from.
+
+        Each deadline is read only when its turn comes, because waking an earlier machine may move it.
+        """
         rest = self._refresh() if self._due is None else self._due
         if self._membership.next_wakeup() <= now:
-            if now < rest:
-                return self._membership.wake(now), MEMBERSHIP
-            scope = ALL
+            scope = MEMBERSHIP if now < rest else ALL
         else:
             scope = TRANSFERS if self._others_due is not None and now < self._others_due else ALL
-        out: Out = []
-        for machine in self._machines[scope]:
-            if machine.next_wakeup() <= now:  # an earlier machine may have moved this deadline
-                out += machine.wake(now)
-        return out, scope
+        return (machine for machine in self._machines[scope] if machine.next_wakeup() <= now), scope
 
     def _refresh(self) -> float:
         due = self._others_due
