@@ -17,4 +17,4 @@ def test_distributed_checkpoint_resumes_from_a_whole_step():
     command = [sys.executable, SCRIPT, "--only", "distributed", "--times", "1"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     # How many steps it repeats depends on the speed of the machine, so the exit code does not count.
-    assert re.search(r"^distributed +1 ", result.stdout, re.MULTILINE), result.stdout + result.stderr
+    assert re.search(r"^\| distributed +\| +1 \|", result.stdout, re.MULTILINE), result.stdout + result.stderr
