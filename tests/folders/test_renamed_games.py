@@ -96,6 +96,14 @@ def test_file_is_no_copy_of_a_later_one():
     assert list(files.candidates("second", Period(7, 7), ["header"])) == ["third"]
 
 
+def test_renamed_file_is_as_new_as_under_its_old_name():
+    files = new_files(early=(1, 2), late=(20, 21), was_early=(22, 22), was_late=(22, 22), was_old=(22, 22))
+    for old in "early", "late", "old":
+        files.renamed(old, f"was_{old}")
+        files.discard(old)
+    assert list(files.candidates("lost", Period(23, 23), ["header"])) == ["was_late"]
+
+
 def test_most_specific_fingerprint_comes_first():
     files = new_files(other=(1, 2), copy=(1, 2))
     assert next(files.candidates("old", Period(3, 3), ["copy", "header"])) == "copy"

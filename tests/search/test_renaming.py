@@ -64,6 +64,16 @@ async def test_equal_file_that_has_long_been_published_stands_for_nothing(start,
 
 
 @on(**PAIR)
+async def test_rename_does_not_make_an_equal_file_new(start, a, b):
+    renamed, deleted = (play(a, f"{job}.jsonl", "won") for job in range(2))
+    await trio.sleep(SETTLED)
+    renamed.rename(renamed.with_name("done.jsonl"))
+    deleted.unlink()
+    await trio.sleep(SETTLED)
+    assert games(b) == {"won": 2}
+
+
+@on(**PAIR)
 async def test_new_file_stands_for_one_name(start, a, b):
     results = [play(a, f"{job}.jsonl", "won") for job in range(3)]
     await trio.sleep(SETTLED)
@@ -115,6 +125,20 @@ async def test_names_end_after_a_restart_if_no_node_had_their_successors(start, 
     await start(b)
     await trio.sleep(SETTLED)
     assert files(b) == ["a/copied/2.jsonl", "a/renamed/1.jsonl"]
+
+
+@on(**PAIR)
+async def test_name_is_not_its_own_successor(start, a, b):
+    path = play(a, "s.jsonl", "won")
+    await trio.sleep(SETTLED)
+    await b.stop()  # The old name cannot end until another node has the new one.
+    moved = path.rename(path.with_name("t.jsonl"))
+    await trio.sleep(SETTLED)
+    moved.rename(path).write_text("{")
+    await trio.sleep(SETTLED)
+    await start(b)
+    await trio.sleep(SETTLED)
+    assert files(b) == ["a/s.jsonl"] and games(b) == {"won": 1}
 
 
 @on(**PAIR)

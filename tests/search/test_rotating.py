@@ -63,6 +63,26 @@ async def test_truncation_while_the_peer_is_down_delivers_no_game_twice(start: S
     assert delivered(b) == sorted(a.programs.labels)
 
 
+@pytest.mark.parametrize("pause", [1, 20])
+def test_name_ends_although_its_copy_was_rotated_before_another_node_had_it(tmp_path, pause):
+    @on(**PAIR)
+    async def story(start: Start, a, b) -> None:
+        await play(a)
+        await trio.sleep(3)
+        await b.stop()
+        await a.programs.rotate(await play(a), "truncating")
+        await trio.sleep(pause)
+        (a.work / "games/s.jsonl.1").rename(a.work / "games/s.jsonl.2")
+        await trio.sleep(2)  # The peer sees that rename before the next rotation.
+        await a.programs.rotate(await play(a), "truncating")
+        await trio.sleep(3)
+        await start(b)
+        await trio.sleep(40)
+        assert delivered(b) == sorted(a.programs.labels)
+
+    story(tmp_path)
+
+
 @on(**PAIR)
 async def test_name_ends_although_its_next_file_was_rotated_unpublished(start: Start, a, b) -> None:
     path = await play(a)

@@ -13,7 +13,8 @@ A program renames `games.db`, a user moves a run to another disk, logrotate copi
 
 A file is *new* if it appeared at about the time at which the other went. Results of jobs are often equal, and
 one that has long been published says nothing about another that is deleted today. For the same reason, a
-file stands for at most one name. `node/sharing/renamed_games.py` carries this out.
+file stands for at most one name of another file. A rename changes neither whether a file is new, nor which
+name it stands for. `node/sharing/renamed_games.py` carries this out.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
@@ -147,6 +148,16 @@ class NewFiles:
         """Forget a file, as when it stands for a name now."""
         self.set_fingerprints(name, ())
         self._files.pop(name, None)
+
+    def renamed(self, old: str, new: str) -> None:
+        """Note that two names are of one file, which is only as new as it was under the old name.
+
+        logrotate may move `games.1` to `games.2` before we have seen that it is a copy of `games`.
+        """
+        if old not in self._files:
+            self.discard(new)
+        elif new in self._files:
+            self._files[new].appeared = self._files[old].appeared
 
     def expire(self, earliest_loss: float) -> None:
         """Forget the files that are not new to any name that loses its file from this time on."""

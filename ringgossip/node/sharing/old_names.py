@@ -26,6 +26,7 @@ class Rename(NamedTuple):
 
     before: Record
     after: Record
+    inode: int | None  # of the successor's file
     may_withdraw: bool
     verified_at: float
 
@@ -34,7 +35,10 @@ class OldNames:
     """The verified renames of one kind whose old names have yet to end."""
 
     def __init__(self, engine: Engine, publisher: Publisher, search_again: Callable[[str], None]) -> None:
-        """`search_again` gets an old name whose comparison is outdated, as after a second rotation."""
+        """`search_again` gets an old name whose comparison is outdated, as after a second rotation.
+
+        It must take that name out of `pending`.
+        """
         self._engine = engine
         self._query = engine.core.query
         self._publisher = publisher
@@ -69,7 +73,6 @@ class OldNames:
             log.info("%s is no longer delivered: its games are in %s", before.key.text, after.name)
             return
         if self._is_outdated(rename):
-            del self.pending[name]
             self._search_again(name)
             return
         is_safe = query.is_safe(after, Purpose.DELETED_FILE)

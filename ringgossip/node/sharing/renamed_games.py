@@ -63,7 +63,7 @@ class _Search:
 
     lost: Period | None  # None if that was long ago, so that no file is new
     began: float
-    known_copy: str = ""  # the successor that an earlier run of the peer has found
+    known_copies: Sequence[str] = ()  # the names of a successor that an earlier search has found
     loss: Loss | None = None  # None until the disk has confirmed it
     fingerprints: Sequence[Hashable] | None = None
     ruled_out: dict[str, bytes] = field(default_factory=dict)  # the candidates, each with its compared root
@@ -153,8 +153,9 @@ class RenamedGames:
         earlier = self._searches.get(name)
         start = earlier.lost.start if earlier is not None and earlier.lost and earlier.loss else now
         verified = self._old_names.pending.pop(name, None)
-        known_copy = "" if verified is None else verified.after.name
-        self._searches[name] = _Search(Period(start, now), now, known_copy)
+        # The successor may have been rotated too, while the old name waited for another node to hold it.
+        known_copies = () if verified is None else (verified.after.name, *self._names_of(verified.inode))
+        self._searches[name] = _Search(Period(start, now), now, known_copies)
         self._note_news()
 
     def _is_followed(self, name: str) -> bool:
@@ -224,8 +225,8 @@ class RenamedGames:
                 continue
             row = rows.pop(name, None)
             if row != LostFile(record.root, successor=""):
-                known_copy = "" if row is None else row.successor
-                self._searches.setdefault(name, _Search(Period(-math.inf, now), now, known_copy))
+                known_copies = [row.successor] if row is not None and row.successor else []
+                self._searches.setdefault(name, _Search(Period(-math.inf, now), now, known_copies))
         if rows:
             self._store(partial(self._rows.forget, self._kind, rows))
 
@@ -282,7 +283,7 @@ class RenamedGames:
 
     async def _try_same_file(self, search: _Search, loss: Loss) -> None:
         before = loss.record
-        for name in [name for inodes in self._inodes.values() for name in inodes.names_of(loss.inode)]:
+        for name in self._names_of(loss.inode):
             after = self._untried(search, name)
             if after is None or name == before.name or not may_be_same_file(before, after):
                 continue
@@ -293,7 +294,7 @@ class RenamedGames:
 
     async def _try_copies(self, search: _Search, loss: Loss) -> None:
         before = loss.record
-        names = [search.known_copy] if search.known_copy else []
+        names = [name for name in search.known_copies if name != before.name]
         if search.lost and self._new and not loss.is_in_place and not before.life.has_offloaded_games:
             read = partial(fingerprints, store=self._engine.store)
             if search.fingerprints is None:
@@ -317,6 +318,7 @@ class RenamedGames:
         file = self._path_of(after.name)
         if file is None or self._searches.get(before.name) is not search:
             return
+        inode = self._inode_of(after.name)
         outcome = ending(await self._verify(before, after, file), is_same_file=is_same_file)
         if self._searches.get(before.name) is not search:
             return  # The name has changed again meanwhile.
@@ -326,11 +328,13 @@ class RenamedGames:
                 put_newest(self._doubts, before, after.name, _MAX_WARNINGS)
             return
         del self._searches[before.name]
-        self._new.discard(after.name)
-        if not is_same_file:
+        if is_same_file:
+            self._new.renamed(before.name, after.name)
+        else:
+            self._new.discard(after.name)
             self._store(partial(self._rows.put, {before: None}, after.name))
         may_withdraw = outcome is Ending.WITHDRAW and self._path_of(before.name) is None
-        self._old_names.add(Rename(before, after, may_withdraw, trio.current_time()))
+        self._old_names.add(Rename(before, after, inode, may_withdraw, trio.current_time()))
 
     async def _verify(self, before: Record, after: Record, file: Path) -> Verdict:
         if before.root == after.root:
@@ -342,6 +346,12 @@ class RenamedGames:
     def _path_of(self, name: str) -> Path | None:
         """Return the file that the scans have found for a name."""
         return next((share.folder / name for share, inodes in self._inodes.items() if name in inodes), None)
+
+    def _inode_of(self, name: str) -> int | None:
+        return next((inodes.of(name) for inodes in self._inodes.values() if name in inodes), None)
+
+    def _names_of(self, inode: int | None) -> list[str]:
+        return [name for inodes in self._inodes.values() for name in inodes.names_of(inode)]
 
     async def _for_each(self, read: Callable[[Record], _T], records: list[Record]) -> dict[Record, _T]:
         """Call a blocking function for each version, in jobs that are short enough for a stop."""
