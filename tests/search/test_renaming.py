@@ -128,6 +128,22 @@ async def test_names_end_after_a_restart_if_no_node_had_their_successors(start, 
 
 
 @on(**PAIR)
+async def test_copy_that_gets_the_name_of_its_original_counts_once(start, a, b):
+    path = play(a, "s.jsonl", "won")
+    await trio.sleep(SETTLED)
+    await b.stop()
+    await next_tick()
+    copy = shutil.copyfile(path, path.with_name("t.jsonl"))
+    path.unlink()
+    await trio.sleep(SETTLED)
+    copy.rename(path)
+    await trio.sleep(SETTLED)
+    await start(b)
+    await trio.sleep(SETTLED)
+    assert files(b) == ["a/s.jsonl"] and games(b) == {"won": 1}
+
+
+@on(**PAIR)
 async def test_name_is_not_its_own_successor(start, a, b):
     path = play(a, "s.jsonl", "won")
     await trio.sleep(SETTLED)

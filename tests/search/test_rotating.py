@@ -63,6 +63,30 @@ async def test_truncation_while_the_peer_is_down_delivers_no_game_twice(start: S
     assert delivered(b) == sorted(a.programs.labels)
 
 
+@pytest.mark.parametrize("is_off", [False, True])
+def test_name_ends_after_a_restart_although_its_copy_was_rotated(tmp_path, is_off):
+    @on(**PAIR)
+    async def story(start: Start, a, b) -> None:
+        path = await play(a)
+        await trio.sleep(3)
+        await b.stop()
+        await a.programs.rotate(path, "truncating")
+        await trio.sleep(4)
+        if is_off:
+            await a.stop(cleanly=True)
+        await a.programs.rotate(path, "truncating")
+        await trio.sleep(4)
+        if not is_off:
+            await a.stop(cleanly=True)
+        await start(a)
+        await trio.sleep(3)
+        await start(b)
+        await trio.sleep(40)
+        assert delivered(b) == sorted(a.programs.labels)
+
+    story(tmp_path)
+
+
 @pytest.mark.parametrize("pause", [1, 20])
 def test_name_ends_although_its_copy_was_rotated_before_another_node_had_it(tmp_path, pause):
     @on(**PAIR)

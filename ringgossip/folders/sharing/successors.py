@@ -60,13 +60,17 @@ def ending(verdict: Verdict, *, is_same_file: bool) -> Ending:
             return Ending.NONE
 
 
-def may_be_same_file(before: Record, after: Record) -> bool:
+def may_be_same_file(before: Record, after: Record, *, modified_ns: int | None) -> bool:
     """Return whether two versions that were read from one inode may be of one file.
 
     A new file often gets the inode of one that was just deleted. Equal lines with another modification time
     were written anew. A database's time also changes with a checkpoint.
+
+    `modified_ns` is the time that the file has now. If a file is moved to a name that had the same lines,
+    no version is published, so `after` has the time of the earlier file.
     """
-    is_rewritten = before.root == after.root and before.life.modified_ns != after.life.modified_ns
+    times = (after.life.modified_ns, modified_ns)
+    is_rewritten = before.root == after.root and before.life.modified_ns not in times
     return not (before.is_jsonl and is_rewritten)
 
 

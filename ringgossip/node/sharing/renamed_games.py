@@ -224,8 +224,8 @@ class RenamedGames:
             if record.origin != self._engine.core.name or record.life.renamed or self._path_of(name):
                 continue
             row = rows.pop(name, None)
-            if row != LostFile(record.root, successor=""):
-                known_copies = [row.successor] if row is not None and row.successor else []
+            if row is None or row.successor or row.root != record.root:
+                known_copies = [row.successor, *self._names_of(row.inode)] if row and row.successor else []
                 self._searches.setdefault(name, _Search(Period(-math.inf, now), now, known_copies))
         if rows:
             self._store(partial(self._rows.forget, self._kind, rows))
@@ -285,7 +285,9 @@ class RenamedGames:
         before = loss.record
         for name in self._names_of(loss.inode):
             after = self._untried(search, name)
-            if after is None or name == before.name or not may_be_same_file(before, after):
+            if after is None or name == before.name:
+                continue
+            if not may_be_same_file(before, after, modified_ns=self._modified_ns(name)):
                 continue
             # After `mv games.1 games.2`, the version of `games.2` is at first that of the replaced file.
             inode_of = partial(self._engine.store.source_inode, after)
@@ -332,7 +334,7 @@ class RenamedGames:
             self._new.renamed(before.name, after.name)
         else:
             self._new.discard(after.name)
-            self._store(partial(self._rows.put, {before: None}, after.name))
+            self._store(partial(self._rows.put, {before: inode}, after.name))
         may_withdraw = outcome is Ending.WITHDRAW and self._path_of(before.name) is None
         self._old_names.add(Rename(before, after, inode, may_withdraw, trio.current_time()))
 
@@ -346,6 +348,10 @@ class RenamedGames:
     def _path_of(self, name: str) -> Path | None:
         """Return the file that the scans have found for a name."""
         return next((share.folder / name for share, inodes in self._inodes.items() if name in inodes), None)
+
+    def _modified_ns(self, name: str) -> int | None:
+        states = (entry.seen[name].signature for entry in self._entries.values() if name in entry.seen)
+        return next((state.mtime for state in states), None)
 
     def _inode_of(self, name: str) -> int | None:
         return next((inodes.of(name) for inodes in self._inodes.values() if name in inodes), None)
