@@ -116,8 +116,12 @@ class Recorders:
             )
 
 
-async def read_games(machine: str, path: Path, keys: Data, history: History) -> None:
-    """Connect to a database, and read all games at once and after `seconds`, as a training program does."""
+async def read_games(machine: str, path: Path, keys: Data, history: History, *, is_renamed: bool) -> None:
+    """Connect to a database, and read all games at once and after `seconds`, as a training program does.
+
+    If the player has renamed the file, the delivery's thread may remove it at any moment, as on a shared
+    disk. The reader must then neither fail nor create an empty file.
+    """
     how = keys.get("how", "read-only")
     history.reached[f"connected {how}"] += 1
 
@@ -125,11 +129,13 @@ async def read_games(machine: str, path: Path, keys: Data, history: History) -> 
         try:
             return database.execute(statement)
         except sqlite3.Error as error:
-            if not any(text in str(error) for text in _HARMLESS):
+            is_gone = is_renamed and "unable to open" in str(error) and not path.exists()
+            if not is_gone and not any(text in str(error) for text in _HARMLESS):
                 history.findings.append(Finding("reader failed", machine, path.name, str(error)))
             return None
 
-    with closing(Connection(path, "ro" if how in list(READERS)[:2] else "rwc")) as database:
+    mode = "ro" if how in list(READERS)[:2] else "rw" if is_renamed else "rwc"
+    with closing(Connection(path, mode)) as database:
         for statement in READERS[how]:
             run(statement)
         if how == "and died":

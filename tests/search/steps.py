@@ -222,7 +222,7 @@ class Steps:
         async def connect(path: Path) -> None:
             is_renamed = any(len(self._history.items[label].names) > 1 for label in listed[path])
             if machine.losses == losses and (path.exists() or not is_renamed):
-                await read_games(machine.name, path, keys, self._history)
+                await read_games(machine.name, path, keys, self._history, is_renamed=is_renamed)
 
         for _ in range(keys.get("times", 1)):
             async with trio.open_nursery() as readers:
