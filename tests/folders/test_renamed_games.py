@@ -96,6 +96,11 @@ def test_file_is_no_copy_of_a_later_one():
     assert list(files.candidates("second", Period(7, 7), ["header"])) == ["third"]
 
 
+def test_file_whose_name_began_to_change_earlier_may_be_a_copy():
+    files = new_files(original=(3, 4), copy=(2, 6))
+    assert list(files.candidates("original", Period(5, 5), ["header"])) == ["copy"]
+
+
 def test_renamed_file_is_as_new_as_under_its_old_name():
     files = new_files(early=(1, 2), late=(20, 21), was_early=(22, 22), was_late=(22, 22), was_old=(22, 22))
     for old in "early", "late", "old":

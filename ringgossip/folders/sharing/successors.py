@@ -104,6 +104,13 @@ class Period(NamedTuple):
     def is_near(self, other: "Period") -> bool:
         return self.start <= other.end + NEW_SECONDS and other.start <= self.end + NEW_SECONDS
 
+    def precedes(self, other: "Period") -> bool:
+        """Return whether this period both begins and ends earlier.
+
+        If quick rotations pass several files through one name, the period of the last begins with the first.
+        """
+        return self.start < other.start and self.end < other.end
+
 
 @dataclass(slots=True)
 class _NewFile:
@@ -175,6 +182,6 @@ class NewFiles:
         for fingerprint in fingerprints:
             for name in self._by_fingerprint.get(fingerprint, ()):
                 appeared = self._files[name].appeared
-                is_older = original is not None and appeared.start < original.appeared.start
+                is_older = original is not None and appeared.precedes(original.appeared)
                 if name != old and not is_older and appeared.is_near(lost):
                     yield name
