@@ -134,6 +134,7 @@ install_releases() {  # for the tests beside their peers
     released RINGGOSSIP_RELEASED_0_7 0.7.0 39aa2d2
     released RINGGOSSIP_RELEASED_0_8 0.8.0 aebfe93
     released RINGGOSSIP_RELEASED_0_9 0.9.0 03ae919
+    released RINGGOSSIP_RELEASED_0_10 0.10.0 bfca2c2
 }
 
 other_python() {  # other_python VERSION: that of conda-forge also has a current SQLite

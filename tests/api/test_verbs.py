@@ -289,7 +289,7 @@ def test_released_clients_and_peers_work_with_ours(
     assert use(sys.executable, released[version]) == expected
     assert Client(released[version]).members()[0].facts.role == "selfplay"
     assert use(python, alice.data) == expected
-    if version < "0.4.0":
+    if version in ("0.1.0", "0.2.0", "0.3.0"):
         with pytest.raises(UsageError, match=r"older ringgossip.*`delivered`: restart"):
             Client(released[version]).wait_for("models", file.name, delivered=True)
 

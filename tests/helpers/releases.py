@@ -17,8 +17,9 @@ VARIABLES = {
     "0.7.0": "RINGGOSSIP_RELEASED_0_7",
     "0.8.0": "RINGGOSSIP_RELEASED_0_8",
     "0.9.0": "RINGGOSSIP_RELEASED_0_9",
+    "0.10.0": "RINGGOSSIP_RELEASED_0_10",
 }
-ADMITTED = ["0.6.0", "0.7.0", "0.8.0", "0.9.0"]  # Only their peers share a cluster with ours.
+ADMITTED = ["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"]  # Only their peers share a cluster with ours.
 NEWEST = ADMITTED[-1]
 
 each_release = pytest.mark.parametrize("version", list(VARIABLES))
