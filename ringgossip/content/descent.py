@@ -185,6 +185,15 @@ def has_deleted_games_of(sequence: int, earlier: Record, later: Record) -> bool:
 # --- what follows from the answer -----------------------------------------------------------------
 
 
+def epoch_start(record: Record) -> int:
+    """Return the sequence with which a file of games was begun again; 0 if none is known."""
+    epoch = record.metadata.get(EPOCH)
+    if isinstance(epoch, str):  # JSON Lines: see `with_epoch` in `protocol/catalog/drafts.py`.
+        _, _, sequence = epoch.partition("+")
+        return int(sequence) if sequence.isdecimal() else 0
+    return epoch if type(epoch) is int else 0
+
+
 def has_fewer_games(earlier: Record, other: Record) -> bool:
     """Return whether the counts rule out that another artifact has all games of `earlier`."""
     return _lost_games(earlier, other) is not None

@@ -12,6 +12,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from ringgossip._base.passes import SMALL_BYTES, Rounds
+from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -146,11 +147,22 @@ class Arrears:
             return None  # Only a link keeps us informed of its copies.
         if not self._rules.is_wanted_by(peer, record):
             return None
-        if held:
+        is_kept_state = record.kind in member.limits and _may_be_kept_state(held, record)
+        if held and not is_kept_state:
             return held
-        # A member without any version may have evicted the artifact on purpose, so we need a visible cause.
+        # The member may have evicted the artifact on purpose, so we need a visible cause.
         is_being_sent = any(self._is_pulled(version.root) for version in self._versions.claims(record.key))
-        return 0 if is_being_sent or _is_for_disk(may_receive(member, record.kind)) else None
+        return held if is_being_sent or _is_for_disk(may_receive(member, record.kind)) else None
+
+
+def _may_be_kept_state(sequence: int, newest: Record) -> bool:
+    """Return whether a holder may have this older version for data that the newest lacks.
+
+    `keep:` evicts each version by itself. So a keeper of a predecessor need not follow the file.
+    """
+    if not KINDS[newest.kind].has_games:
+        return True  # The record of a log does not show its history.
+    return sequence < epoch_start(newest) or newest.life.deleted_games > 0
 
 
 def refused_for_room(context: Context) -> Iterator[Record]:

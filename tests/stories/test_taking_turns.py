@@ -8,6 +8,7 @@ from cores import core, drain, holders, publish_with, request, told, world_of
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DeliverRule
+from ringgossip.content.record import Life
 from ringgossip.events import ArtifactCompleted, ArtifactEvicted, DataSyncFailed
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.guard import Unmet
@@ -181,3 +182,14 @@ def test_outranked_trainer_of_a_small_cluster_can_drain():
     world = trainers(3, copies=3)
     turns(world, 0, 1, 2)
     assert not drain(world, 0, 20.0).below
+
+
+def test_same_promotion_by_two_trainers_keeps_the_model_that_it_replaced():
+    world = trainers(4)
+    publish_with(world, 0, "models", NAME)
+    good, _ = (publish_with(world, 1, "models", NAME, life=Life(undoable=True)) for _ in range(2))
+    world.publish(1, "models", "copy.pth", same_as=NAME)
+    world.publish(2, "models", NAME, same_as="copy.pth")
+    world.run(60.0)
+    assert core(world, 3).machines.rules.ranking.is_outranked(good)
+    assert good in core(world, 3).query.undo_copies()

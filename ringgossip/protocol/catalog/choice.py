@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.descent import Descent, descent
+from ringgossip.content.descent import Descent, deleted_between, descent
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import is_older, latest, precedence
 from ringgossip.content.record import ArtifactKey, Record
@@ -276,6 +276,8 @@ class Choice:
         local = latest(map(self.readable, eligible))
         if local is not None and _may_have_other_name(local, winner, delivered):
             return None
+        if local is not None and delivered is None and self._is_kept_state(local, winner):
+            return None
         if local is None or slot.origin:
             return local
         # Only one name's stamps are comparable: the end of the file `best` must not hide the folder `best/`.
@@ -284,6 +286,13 @@ class Choice:
         if _is_prefix(local, delivered) or any(map(self._catalog.hides_older, later)):
             return None  # Its author has published again, but that version is still on its way.
         return local
+
+    def _is_kept_state(self, local: Record, winner: Record | None) -> bool:
+        """Return whether we hold a version only for its deleted games, while `keep:` excludes the newest."""
+        if winner is None or local.sequence >= winner.sequence or not KINDS[local.kind].has_games:
+            return False
+        has_deleted_games = descent(local, winner).may_lack_data or deleted_between(local, winner) > 0
+        return has_deleted_games and getattr(self._rules.wanting(winner), "code", "") == "evicted"
 
     def _instead_of(self, delivered: Entry, local: Record | None, listed: list[Record]) -> Record | Otherwise:
         """Return what becomes of a path that holds a delivery, given the best local version."""

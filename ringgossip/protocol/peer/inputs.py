@@ -212,6 +212,9 @@ class PeerCore:
         m.undo.disk_measured(now)
         m.eviction.disk_measured(now)
         out += m.backups.disk_measured(now)
+        for record in m.growing.disk_measured():
+            out += m.flags.forget_eviction(record.key)
+            out += m.transfer.want(record, now) if m.rules.wants_now(record, now) else []
         if disk is not None and was is not None and disk.free > was.free:
             out += m.transfer.room_made(disk.free - was.free, now)
         return finish(m, out + on_members.facts_changed(m, before, now), now)

@@ -58,6 +58,7 @@ from ringgossip.protocol.replicas.endings import Endings
 from ringgossip.protocol.replicas.eviction import Eviction
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.extraction import Extraction
+from ringgossip.protocol.replicas.growing import GrowingFiles
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
@@ -341,7 +342,8 @@ class Machines:
         self.awaiting: Awaiting = Awaiting(context)
         self.departed = Departed(context)
         self.shared_storage = SharedStorage(context)
-        self.keep = KeepRules(context)
+        self.growing = GrowingFiles(context)
+        self.keep = KeepRules(context, self.growing)
         self.last_checkpoints = LastCheckpoints(context)
         self.guard: Guard = Guard(
             context,
@@ -386,7 +388,7 @@ class Machines:
         )
         self.rebalancing = Rebalancing(context)
         self.eviction = Eviction(
-            context, keep=self.keep, guard=self.guard, rebalancing=self.rebalancing, needs=lambda: self.needs
+            context, keep=self.keep, guard=self.guard, rebalancing=self.rebalancing, growing=self.growing
         )
         self.backups: Backups = Backups(context, guard=self.guard, eviction=self.eviction)
         self.earlier: EarlierVersions = EarlierVersions(
@@ -447,7 +449,7 @@ class Machines:
             undo=self.undo,
             is_reading=self.bucket.is_reading,
         )
-        self.needs: DeliveryNeeds = DeliveryNeeds(context, self.choice)
+        self.needs: DeliveryNeeds = DeliveryNeeds(context, self.choice, self.growing)
         self.explainer = Explainer(context, self.shared_storage, self.guard, self.awaiting)
         self.fetching = Fetching(context, self.shared_storage)
         self.pending_offers = PendingOffers(restored.flags)

@@ -215,6 +215,8 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     # A move into the trash is reported only if it takes the file away from readers. They already do not get
     # an outranked copy, or one that is *set aside*: deleted by its author, but kept here for `rollback`.
     was_delivered = newest and not is_outranked and not m.undo.is_set_aside(record.key)
+    if leaving.cause is Cause.KEEP:
+        m.growing.evicting(record, now)
     m.versions.lost(record, let_go=True)
     out: Out = []
     if newest:

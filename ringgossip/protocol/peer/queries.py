@@ -356,6 +356,7 @@ class Queries(MemberQueries):
             *m.drain.problems(now),
             *m.eviction.problems(),
             *m.eviction.notes(now),
+            *m.growing.notes(),
             *m.backups.problems(),
             *m.extraction.problems(),
             *m.clean_ups.problems(),

@@ -44,7 +44,8 @@ LASTING_REPLICA: Final = Holder.CONSUMER | Holder.LASTING
 REPLICA: Final = LASTING_REPLICA | Holder.EPHEMERAL
 AUTHOR: Final = Holder.LASTING_AUTHOR | Holder.EPHEMERAL_AUTHOR
 ANY_NODE: Final = REPLICA | AUTHOR
-DURABLE: Final = LASTING_REPLICA | Holder.LASTING_AUTHOR | READABLE_BUCKET
+DURABLE_REPLICA: Final = LASTING_REPLICA | READABLE_BUCKET
+DURABLE: Final = DURABLE_REPLICA | Holder.LASTING_AUTHOR
 
 
 class Copy(NamedTuple):
@@ -64,6 +65,7 @@ class Purpose(Enum):
     DRAIN_HELD = auto()  # The drain of a version that another node published.
     OFFLOAD = auto()  # The author deletes its file, and relies on the cluster to keep it.
     EVICTION = auto()  # A copy is removed, because it exceeds the `keep:` limits of node.yaml.
+    EVICTION_OF_GAMES = auto()
     SURPLUS = auto()  # A backup copy is removed, because other nodes are chosen to hold it.
     NO_ROOM = auto()  # A backup copy is removed, because its machine needs the space.
     TRUST = auto()  # An enrolled node removes an outranked version. The caller lists only enrolled holders.
@@ -85,7 +87,7 @@ class Need(NamedTuple):
     domains: int | None  # a number of failure domains, or `TARGET`
     counted: Holder
     enough_alone: Holder = Holder.NONE
-    keeps_durable: bool = False  # If ours is a lasting node, one of the other copies must be `DURABLE`.
+    durable: Holder = Holder.NONE  # If ours is a lasting node, one of these must have another copy.
 
 
 NEEDS: Final = {
@@ -103,13 +105,15 @@ NEEDS: Final = {
     # The user's file is deleted afterwards.
     Purpose.OFFLOAD: Need(TARGET, LASTING_REPLICA | Holder.BUCKET_TRUSTED),
     # With fewer, repair would bring the copy back.
-    Purpose.EVICTION: Need(TARGET, REPLICA, keeps_durable=True),
+    Purpose.EVICTION: Need(TARGET, REPLICA, durable=DURABLE),
+    # A player's clean-up may delete its file at any time, and players are replaced without a drain.
+    Purpose.EVICTION_OF_GAMES: Need(TARGET, REPLICA, durable=DURABLE_REPLICA),
     # Nothing forces this removal, so it must leave the version no less safe.
     Purpose.SURPLUS: Need(TARGET, LASTING_REPLICA),
     # Other backup holders may be as short of space, or rented as briefly, as we are.
-    Purpose.NO_ROOM: Need(TARGET, REPLICA, enough_alone=Holder.CONSUMER, keeps_durable=True),
+    Purpose.NO_ROOM: Need(TARGET, REPLICA, enough_alone=Holder.CONSUMER, durable=DURABLE),
     Purpose.TRUST: Need(1, REPLICA | Holder.BUCKET_TRUSTED),
-    Purpose.RELEASE: Need(1, ANY_NODE, keeps_durable=True),
+    Purpose.RELEASE: Need(1, ANY_NODE, durable=DURABLE),
     # The user expects the space back. One copy is needed to fetch the file again after a mistaken deletion.
     Purpose.DELETED_FILE: Need(1, ANY_NODE | READABLE_BUCKET),
     # The newer checkpoint must survive the loss of its author, and of one spot instance.
@@ -151,8 +155,8 @@ def shortfall(
     domains = need.domains or max(1, target)  # Even with `copies: 0`, the last copy stays.
     if len(useful_domains(purpose, copies)) < domains:
         return Shortfall.TOO_FEW
-    needs_durable = need.keeps_durable and not is_ephemeral
-    if needs_durable and not any(copy.holder & DURABLE for copy in copies):
+    needs_durable = bool(need.durable) and not is_ephemeral
+    if needs_durable and not any(copy.holder & need.durable for copy in copies):
         return Shortfall.ONLY_EPHEMERAL
     return Shortfall.NONE
 

@@ -10,7 +10,8 @@ In two cases `keep:` still applies, and `status` names the versions that it with
 
 - A node that joins after 500 checkpoints skips this *backlog*: names that the folder never had, and that were
   published both before its `deliver:` rule first applied and before this peer started.
-- The folder gets links and not copies. A link would disappear as soon as its replica was evicted.
+- The folder gets links and not copies. A link would disappear as soon as its replica was evicted. Only a
+  file that keeps its replica because it grows (`growing.py`) gets its updates.
 
 Nothing here is stored. After a restart or a reload, the code that writes the folders reports each path (a
 `Slot`) to `checked` again.
@@ -22,9 +23,10 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.order import is_older
 from ringgossip.content.pointers import Target, target_of
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.choice import Choice, Slot
@@ -32,16 +34,9 @@ from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.pointing import Folder, IsThere
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
+from ringgossip.protocol.replicas.growing import GrowingFiles
 
 _MAX_COUNTED: Final = 1000  # withheld versions that one call of `status` counts
-_MAX_PAUSE: Final = 43_200.0  # seconds after which a file no longer counts as growing
-
-
-class _Growth(NamedTuple):
-    """When a log or database last changed, and for how many seconds from then it keeps its replica."""
-
-    at: float
-    linger: float
 
 
 class _Lack(NamedTuple):
@@ -59,43 +54,22 @@ def _content(record: Record) -> Target:
 class DeliveryNeeds:
     """Tracks the versions that delivery folders lack, and exempts the needed ones from `keep:`."""
 
-    def __init__(self, context: Context, choice: Choice) -> None:
+    def __init__(self, context: Context, choice: Choice, growing: GrowingFiles) -> None:
         self._name = context.name
         self._started_at = context.started_at
-        self._min_linger = context.settings.replicas.pledge
         self._clock = context.clock
         self._flags = context.flags
         self._rules = context.rules
         self._transfer = context.transfer
+        self._versions = context.versions
         self._choice = choice
+        self._growing = growing
         self._lacking: dict[tuple[Folder, Slot], _Lack] = {}
         self._needed: Counter[Target] = Counter()  # content -> how many paths need it
-        self._growth: dict[ArtifactKey, _Growth] = {}
 
     def is_needed(self, record: Record) -> bool:
         """Return whether a folder waits for this content."""
         return bool(self._needed) and record.origin != self._name and _content(record) in self._needed
-
-    def forget_idle(self, now: float) -> None:
-        """Forget the files that have not changed for so long that they no longer count as growing."""
-        recent = self._growth.items()
-        self._growth = {key: last for key, last in recent if now < last.at + max(last.linger, _MAX_PAUSE)}
-
-    def is_growing(self, key: ArtifactKey, now: float) -> bool:
-        """Return whether a delivered file is expected to grow again."""
-        last = self._growth.get(key)
-        return last is not None and now < last.at + last.linger
-
-    def _note_growth(self, record: Record, now: float) -> None:
-        """Note that a delivered log or database has changed, and set how long its replica stays from now.
-
-        Without a replica, the next append would cost a download of the whole file. So the replica stays for
-        twice the longest pause between changes. A first version gets no time, as nothing shows yet that the
-        file grows.
-        """
-        last = self._growth.get(record.key, _Growth(now, 0.0))
-        linger = max(self._min_linger, last.linger, 2 * min(now - last.at, _MAX_PAUSE))
-        self._growth[record.key] = _Growth(now, linger if record.sequence > 1 else 0.0)
 
     def clear(self) -> None:
         """Forget all paths, because the rules may have changed."""
@@ -121,12 +95,13 @@ class DeliveryNeeds:
                 has is not None and bool(has.target or target_of(record)) and is_older(has, record)
             )
             is_lacking = is_new_pointer or not folder.has(slot, record.root.hex())
-            is_due = is_lacking and self._is_due(record, has, links, folder.since(slot))
+            is_news = is_lacking and self._is_news(record, has, folder.since(slot))
+            is_due = is_news and self._overrides_keep(record, links)
             needs = tuple(self._needs(record, is_lacking, is_due, is_there))
             if needs or (is_lacking and not KINDS[record.kind].has_games):
                 self._lacking[folder, slot] = _Lack(record, needs)
-            if is_due and KINDS[record.kind].live:
-                self._note_growth(record, now)
+            if is_news and KINDS[record.kind].live:
+                self._growing.changed(record, now)
         return self._replace_needs(previous.needs if previous else (), needs, now)
 
     def _replace_needs(self, before: tuple[Target, ...], needs: tuple[Target, ...], now: float) -> Out:
@@ -138,16 +113,25 @@ class DeliveryNeeds:
                 del self._needed[need]
         return [effect for need in needs if need not in before for effect in self._pull(need, now)]
 
-    def _is_due(self, record: Record, has: Entry | None, links: bool, since: float) -> bool:
-        """Return whether a version that a folder lacks is delivered whatever `keep:` says.
+    def _overrides_keep(self, record: Record, links: bool) -> bool:
+        """Return whether a version that is no backlog is delivered whatever `keep:` says."""
+        if self._growing.is_postponed(record):
+            return False
+        if not links or target_of(record) is not None:
+            return True
+        # A link would disappear when `keep:` evicts the replica. But that of a growing file stays.
+        replica = self._versions.visible(record.key)
+        if replica is None or not KINDS[record.kind].live:
+            return False
+        return descent(replica, record) is Descent.CONTINUES
+
+    def _is_news(self, record: Record, has: Entry | None, since: float) -> bool:
+        """Return whether a version that a folder lacks is no backlog.
 
         `since` is when the folder's rule first applied, in Unix seconds. An update of a delivered file is
-        due, and so is a name that was published since then.
+        news, and so is a name that was published since then.
         """
-        is_pointer = target_of(record) is not None
-        if links and not is_pointer:
-            return False  # The link would disappear when `keep:` evicts the replica.
-        if is_pointer and record.sequence > 1:
+        if target_of(record) is not None and record.sequence > 1:
             # `latest` is rewritten at each checkpoint, and is never backlog. A `DONE` per checkpoint may be.
             return True
         since = min(since, self._clock.wall(self._started_at))  # The stored time may be from a wrong clock.

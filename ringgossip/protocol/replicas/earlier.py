@@ -15,6 +15,8 @@ These versions are offered until `copies` disks have them. Such an offer is mark
 - An earlier epoch.
 - An *offloaded* version: its author deleted the file, and relies on the cluster to keep it.
 - The files of the previous checkpoint, if part of the newest was lost with its author (`_last_whole_saves`).
+- A state from before a *clean-up*, which deleted games from the same file, once a member has reached its
+  `keep:`. Until then every node that wants the games has such a state, often each of another version.
 - A version that its author kept because games were deleted before they were sent (`hand_over`).
 
 A node that is shutting down (`drain.py`) sends the same offers for any predecessor, and for the versions that
@@ -76,6 +78,7 @@ class _Answers:
     # (peer, whether the offer was needed) -> when the peer may get that sort of offer again
     declined: dict[tuple[PeerId, bool], float] = field(default_factory=dict)
     offered: dict[PeerId, bool] = field(default_factory=dict)  # peer -> whether our last offer was needed
+    holders: int = 0  # the living nodes that had this version in the last round
 
 
 @dataclass(slots=True)
@@ -213,7 +216,8 @@ class EarlierVersions:
         object storage, `BUCKET`, is one too.
         """
         answers = self._answers.get(entry_of(record), _Answers())
-        peers = self._placement.living([*self._replica_map.holders(record), *answers.covered])
+        others = [*self._placement.extractors(record), *answers.covered]
+        peers = self._placement.living([*self._replica_map.holders(record), *others])
         holders = filter(None, map(self._rules.candidate, peers))
         domains: dict[object, None] = {node.place: None for node in holders if node.name != record.origin}
         domains.pop(self._rules.myself().place, None)
@@ -236,12 +240,13 @@ class EarlierVersions:
             if now >= answers.declined.get((node.peer, _NEEDED), now)
         ]
 
-        def order(node: Candidate) -> tuple[bool, bool, bool, float]:
+        def order(node: Candidate) -> tuple[bool, bool, bool, bool, float]:
             wants_data = selects(node, record)
             is_under_way = answers.offered.get(node.peer, False)
             return (
                 not is_under_way,
                 node.ephemeral,
+                node.crowded,
                 not wants_data,
                 -rendezvous(record.key.hash, node.peer, 1.0),
             )
@@ -298,7 +303,8 @@ class EarlierVersions:
         self._under_replicated = []
         out: Out = []
         separate = []  # earlier files of a name, which need copies of their own
-        cleaned_up = []  # earlier states of the current database, which are offered only to collectors
+        evictable = []  # earlier states of the current file, which `keep:` may have left on few nodes
+        cleaned_up = []  # other earlier states of a database, which are offered only to collectors
         for record, newest in held:
             out += self._report_fork(record, newest)
             is_earlier = record.sequence < newest.sequence
@@ -306,10 +312,13 @@ class EarlierVersions:
                 separate.append((record, newest))
             elif (record.key, record.sequence) in self._to_hand_over:
                 out += self._advance_hand_over(record, newest, now)
+            elif is_earlier and self._may_be_evicted(record):
+                evictable.append((record, newest))
             elif is_earlier and _is_database(record):
                 cleaned_up.append((record, newest))
         offered = 0
-        for record, newest in (*last_saves, *separate):
+        for record, newest in (*last_saves, *separate, *evictable):
+            self._doubt_answers_after_loss(record)
             if self._is_responsible_for(record):
                 self._under_replicated += self._shortage(record)
                 if offered < _MAX_OFFERS:
@@ -318,6 +327,7 @@ class EarlierVersions:
                     offers = self._offer(record, newest, copies, now)
                     offered += bool(offers)
                     out += offers
+        for record, _ in (*last_saves, *separate):
             if is_replicated_when_old(record):
                 out += self._release_if_ours(record, now)
         for record, newest in cleaned_up:
@@ -328,6 +338,23 @@ class EarlierVersions:
         if offered == _MAX_OFFERS:
             self._offer_at = now + _BACKLOG_INTERVAL
         return out
+
+    def _may_be_evicted(self, record: Record) -> bool:
+        """Return whether members may have evicted a state of a growing file, relying on its other holders."""
+        return KINDS[record.kind].live and bool(self._rules.census(record.kind).limiters)
+
+    def _doubt_answers_after_loss(self, record: Record) -> None:
+        """Ask the peers again that had a version's games in other versions, if it has lost a holder.
+
+        They may have evicted those since, and send no further answer by themselves.
+        """
+        answers = self._answers.get(entry_of(record))
+        if answers is None:
+            return
+        holders = len(self._placement.living(self._replica_map.holders(record)))
+        if holders < answers.holders and self._may_be_evicted(record):
+            answers.covered.clear()
+        answers.holders = holders
 
     def _report_fork(self, record: Record, newest: Record) -> Out:
         """Send the author our record if its newest version was made without knowledge of ours.
@@ -512,7 +539,16 @@ class EarlierVersions:
 
     def removed(self, removal: RemoveCopy) -> Out:
         """Handle the removal of a copy: end its hand-over, and remember why it was removed."""
-        return self._end_hand_overs(removal.record.key) + self._remember(removal)
+        key = removal.record.key
+        out = self._doubt_redundancy(key) if removal.cause is Cause.KEEP else []
+        return out + self._end_hand_overs(key) + self._remember(removal)
+
+    def _doubt_redundancy(self, key: ArtifactKey) -> Out:
+        """Stop claiming the games of redundant versions: the copy that was evicted may have had them."""
+        reasons = self._removal_reasons.get(key, {})
+        redundant = [version for version, why in reasons.items() if why == _REDUNDANT]
+        reasons.update(dict.fromkeys(redundant, _EVICTED))
+        return [flag_rows.store_removed(key, version, _EVICTED) for version in redundant]
 
     def _remember(self, removal: RemoveCopy) -> Out:
         """Persist why we removed an earlier version, so that it is not fetched again."""

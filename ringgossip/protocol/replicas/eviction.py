@@ -17,7 +17,7 @@ The copy that a holder pledges is the *stand-in* for ours, and may usually be a 
 it by its 72-byte *entry*: key hash, sequence and content hash.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import islice, takewhile
 
@@ -31,7 +31,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Cause, Effect, NeedLink, Out, RemoveCopy, Send, SendPledges
 from ringgossip.protocol.replicas.claims import Claim
-from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
+from ringgossip.protocol.replicas.growing import GrowingFiles
 from ringgossip.protocol.replicas.guard import LACKS_HOLDERS, Guard, Obstacle, Unmet, obstacle_text
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.placement import StandIn
@@ -75,9 +75,9 @@ class Eviction:
         keep: KeepRules,
         guard: Guard,
         rebalancing: Rebalancing,
-        needs: Callable[[], DeliveryNeeds],
+        growing: GrowingFiles,
     ) -> None:
-        self._needs = needs
+        self._growing = growing
         self._settings = context.settings.replicas
         self._keep = keep
         self._rebalancing = rebalancing
@@ -190,7 +190,7 @@ class Eviction:
     def _ranked_before_us(self, record: Record, holders: Iterable[PeerId]) -> list[PeerId]:
         """Return the holders on which we may rely, the best keeper first.
 
-        The author comes last. It counts as no copy, but may be the one lasting holder beside spot instances.
+        The author comes last. It counts as no copy, but may be a model's one lasting holder beside spots.
         """
         members = list(filter(None, map(self._rules.candidate, (*holders, self._me))))
         replicas = [member for member in members if member.name != record.origin]
@@ -289,7 +289,7 @@ class Eviction:
         # Jitter: a peer before 0.10.0 that always scanned at the same moment would always refuse us.
         self._scan_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
         self._keep.tick(now)
-        self._needs().forget_idle(now)
+        self._growing.forget_idle(now)
         out, share = self._keep.persist(), list(islice(self._share, _SLICE))
         if not self._ahead:  # Otherwise the evictions that are still to come may make enough room.
             pledged = (record for record in self._for_next_scan if self._waits_for_our_pledge(record, now))
@@ -319,7 +319,7 @@ class Eviction:
         if claims := self._guard.claims(record, now) & _NEEDS_USER:
             self._blocked[record] = next(iter(claims)), was_blocked
             self._for_next_scan[record] = None
-        elif self._needs().is_growing(record.key, now):
+        elif self._growing.keeps_replica(record, now):
             self._for_next_scan[record] = None  # Without a replica, its next version would come whole.
         elif self._is_our_share(removal) or self._rebalancing.keeps_returning(record, now):
             self._share[record] = None

@@ -26,6 +26,7 @@ from typing import Final
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import descent
 from ringgossip.content.extracts import is_extract
+from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
@@ -51,7 +52,7 @@ class Unmet(Enum):
     NOT_CONTAINED = "a version with its games is gone"
     NO_HOLDER = "no other living node holds it and stays"
     TOO_FEW = "too few other nodes hold it"
-    ONLY_EPHEMERAL = "all its other holders are ephemeral"
+    ONLY_EPHEMERAL = "all its other replicas are on ephemeral nodes"
     LAST_OUTSIDE = "no other lasting node outside its author's zone holds it"
     ONLY_TOKEN_NODES = "all its other replicas are on token nodes"
     WINNER_MISSING = "the version that outranks it is not here yet"
@@ -350,7 +351,10 @@ class Guard:
 
     def missing_for_keep(self, removal: RemoveCopy) -> Unmet | None:
         """Return why `removal.holders` are not enough for `keep:`, whatever claims our copy has."""
-        return self._missing_for_eviction(Purpose.EVICTION, removal)
+        has_games = KINDS[removal.record.kind].has_games
+        return self._missing_for_eviction(
+            Purpose.EVICTION_OF_GAMES if has_games else Purpose.EVICTION, removal
+        )
 
     def _missing_for_eviction(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
         """Return why the copies elsewhere are not enough for us to evict ours; None if they are.
@@ -369,11 +373,15 @@ class Guard:
         return Unmet.LAST_OUTSIDE if self._placement.is_last_outside(record, staying) else missing
 
     def has_later_step_back(self, record: Record) -> bool:
-        """Return whether a version is outranked here by a winner that we have, and by one to go back to."""
+        """Return whether a version is outranked here by a winner that we have, and by one to go back to.
+
+        Two trainers promote the same bad model, so the next version with other content may be a third
+        trainer's of last month. That is no substitute for the good model that the bad one has replaced.
+        """
         if not self._rules.is_outranked_for(self._rules.me, record):
             return False
         winner, *step_back = self._rules.ranking.leading(record)
-        return bool(step_back) and self._is_readable(winner)
+        return bool(step_back) and is_older(record, step_back[0]) and self._is_readable(winner)
 
     def _missing_for_outranked(self, removal: RemoveCopy) -> Unmet | None:
         """Return why we must keep a version that other authors have outranked; None if we need not.

@@ -35,6 +35,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, LimitsReached, Out
 from ringgossip.protocol.policy.wanting import wanted_kinds
 from ringgossip.protocol.replicas.claims import Claim
+from ringgossip.protocol.replicas.growing import GrowingFiles
 from ringgossip.protocol.replicas.keep_window import Dated, Window
 
 _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
@@ -53,7 +54,8 @@ class _Windows(NamedTuple):
 class KeepRules:
     """The state machine that orders versions by age, and applies `keep:` to them."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, growing: GrowingFiles) -> None:
+        self._growing = growing
         self._name = context.name
         self._catalog = context.catalog
         self._timing = context.settings.replicas
@@ -287,6 +289,8 @@ class KeepRules:
         """Skip a version that we lack, and return True, if `keep:` would evict it as soon as it arrived."""
         if not self._rules_of(record.kind) or self._is_exempt(record.key):
             return False
+        if self._growing.is_postponed(record):
+            return True
         if self._rules.settings.collects and KINDS[record.kind].has_games and not record.is_jsonl:
             # `collect:` must read each database once, to merge it. Its eviction is remembered after that.
             return False

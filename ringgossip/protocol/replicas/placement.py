@@ -188,13 +188,13 @@ class Placement:
         ours = StandIn(entry_of(record), is_exact)
         if is_exact:
             # The author removes its own copy of an older version as soon as it may.
-            holders = self.staying([*self._replica_map.holders(record), *self._extractors(record)])
+            holders = self.staying([*self._replica_map.holders(record), *self.extractors(record)])
             return {holder.peer: ours for holder in holders if holder.name != record.origin}
         if not KINDS[record.kind].has_games:
             return {holder.peer: ours for holder in self.staying(self._replica_map.confirmed(record))}
         return self._stand_ins_for_games(record)
 
-    def _extractors(self, record: Record) -> list[PeerId]:
+    def extractors(self, record: Record) -> list[PeerId]:
         """Return the peers that have reduced this version of a database to an extract.
 
         An *extract* has only the rows that the peer's later versions lack, so the peer still has every row.

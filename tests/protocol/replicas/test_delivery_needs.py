@@ -7,7 +7,8 @@ from functools import partial
 import pytest
 from cores import KB, core, world_of
 
-from ringgossip.config.settings import Keep
+from ringgossip._base.disk_use import DiskUse
+from ringgossip.config.settings import DiskRules, Keep
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.choice import Slot
@@ -17,6 +18,7 @@ from ringgossip.simulation.world import PeerSpec
 from ringgossip.storage.delivery.ledger import Entry
 
 USUAL = RuleSettings(want=("models", "files"), copies=1)
+NO_RESERVE = replace(USUAL, keep=(Keep(kind="files", bytes=15 * KB),), disk=DiskRules(floor_bytes=0))
 READER = 2
 
 
@@ -138,12 +140,41 @@ def test_replica_stays_until_it_is_delivered():
     assert (list(folder.files), folder.replicas()) == (["a"], [])
 
 
-@pytest.mark.slow
-def test_growing_log_keeps_its_replica_until_it_rests():
-    folder = Folder("files", bytes=KB)
+def growing_log(links):
+    """Return a folder whose log has grown beyond the limit."""
+    folder = Folder("files", links=links, bytes=15 * KB if links else KB)
     for size in (10 * KB, 20 * KB):
         folder.publish("log", size=size)
         folder.run(10)
+    return folder
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("links", [False, True])
+def test_growing_log_is_evicted_at_the_disks_limit_and_stays_away_until_there_is_room(links):
+    def fill(percent):
+        node = folder.world.nodes[READER]
+        node.give(
+            VERB, 0, node.core.disk_changed, DiskUse(int(percent * 10**9), int((100 - percent) * 10**9))
+        )
+        folder.run(60)
+
+    folder = growing_log(links)
+    folder.world.nodes[READER].give(VERB, 0, core(folder.world, READER).change_rules, NO_RESERVE)
+    fill(90)
+    assert folder.replicas() == [] and "files/n0/log" in folder.problem("keep_reached")
+    folder.publish("log", size=2 * 10**8)
+    fill(59.9)  # It receives again, but has no room for the log.
+    assert core(folder.world, READER).query.missing() == 0 and folder.replicas() == []
+    folder.publish("log", size=12 * KB)
+    fill(30)
+    assert folder.replicas() == ["log"] and "files/n0/log" not in folder.problem("keep_reached")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("links", [False, True])
+def test_growing_log_keeps_its_replica_until_it_rests(links):
+    folder = growing_log(links)
     folder.run(200)
     assert (folder.files["log"].size, folder.replicas()) == (20 * KB, ["log"])
     folder.run(600)

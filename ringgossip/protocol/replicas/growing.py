@@ -1,0 +1,122 @@
+"""Decide which delivered logs and databases keep their replica in spite of `keep:`, because they still grow.
+
+Forty players each add a game every few seconds, and their databases together exceed a trainer's `bytes`. If
+the trainer evicted the one that has paused longest, its next game would cost a download of the whole file.
+So a growing file stays for twice its longest pause.
+
+The disk's limit comes first: a node that has stopped receiving evicts such a file too. Its next version would
+be the newest of all, and fill the disk again. So the file is *postponed* until the disk has room for it.
+
+Nothing here is stored. A user who raises the limits and restarts the peer expects it to receive again.
+"""
+
+from typing import Final, NamedTuple
+
+from ringgossip._base.text import names_text
+from ringgossip.content.descent import Descent, descent
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.context import Context
+
+_MAX_PAUSE: Final = 43_200.0  # seconds after which a file no longer counts as growing
+
+
+class _Growth(NamedTuple):
+    """A file's latest version, when a folder last lacked it, and for how long from then its replica stays."""
+
+    record: Record
+    at: float
+    linger: float
+
+
+class GrowingFiles:
+    """Tracks the files that grow, and those of them that wait for room. It has no timers."""
+
+    def __init__(self, context: Context) -> None:
+        self._min_linger = context.settings.replicas.pledge
+        self._catalog = context.catalog
+        self._rules = context.rules
+        self._versions = context.versions
+        self._transfer = context.transfer
+        self._growth: dict[ArtifactKey, _Growth] = {}
+        self._postponed: dict[ArtifactKey, Record] = {}  # the version that was evicted
+        self._returning: list[Record] = []  # no longer postponed, and not in the last reading of the disk
+
+    # --- growth -----------------------------------------------------------------------------------
+
+    def changed(self, record: Record, now: float) -> None:
+        """Note that a delivery folder lacks this version, and set how long its replica stays from now.
+
+        A version that begins the file, or that follows a clean-up, does not show that the file grows.
+        """
+        last = self._growth.get(record.key)
+        linger = 0.0 if last is None else last.linger
+        before = self._versions.visible(record.key) if last is None else last.record
+        if _has_grown(before, record):
+            pause = 0.0 if last is None else min(now - last.at, _MAX_PAUSE)
+            linger = max(self._min_linger, linger, 2 * pause)
+        self._growth[record.key] = _Growth(record, now, linger)
+
+    def forget_idle(self, now: float) -> None:
+        """Forget the files that have not changed for so long that they no longer count as growing."""
+        recent = self._growth.items()
+        self._growth = {key: last for key, last in recent if now < last.at + max(last.linger, _MAX_PAUSE)}
+
+    def _is_growing(self, record: Record, now: float) -> bool:
+        """Return whether a copy is the newest one here of a file that is expected to grow again."""
+        last = self._growth.get(record.key)
+        if last is None or now >= last.at + last.linger:
+            return False
+        return self._versions.visible(record.key) == record
+
+    def keeps_replica(self, record: Record, now: float) -> bool:
+        """Return whether a copy that exceeds `keep:` stays, because it grows and the disk still receives."""
+        return self._is_growing(record, now) and self._rules.fits(record.kind, growth=0)
+
+    # --- at the disk's limit ----------------------------------------------------------------------
+
+    def evicting(self, record: Record, now: float) -> None:
+        """Postpone a file that `keep:` evicts although it grows. Call this while the copy is still held."""
+        if self._is_growing(record, now):
+            self._postponed[record.key] = record
+
+    def is_postponed(self, record: Record) -> bool:
+        """Return whether a version continues a file that waits for room. A file begun again does not."""
+        evicted = self._postponed.get(record.key)
+        if evicted is None or self._versions.visible(record.key) is not None:
+            return False
+        return descent(evicted, record).is_same_file
+
+    def disk_measured(self) -> list[Record]:
+        """Return the newest versions of the postponed files that may be downloaded again.
+
+        Together they leave the disk below the level at which it resumes, so they can grow for a while.
+        """
+        self._returning = [record for record in self._returning if self._transfer.wanted(record.key)]
+        reserved = sum(record.size for record in self._returning)
+        released = []
+        for key in list(self._postponed):
+            newest = self._catalog.get(key)
+            if newest is None or self._catalog.unlisted(newest) or not self.is_postponed(newest):
+                del self._postponed[key]
+            elif not self._rules.settings.keep or not self._rules.is_crowded(reserved + newest.size):
+                del self._postponed[key]
+                reserved += newest.size
+                released.append(newest)
+        self._returning += released
+        return released
+
+    def notes(self) -> list[Problem]:
+        """Return a note that names the postponed files."""
+        if not self._postponed:
+            return []
+        names = names_text([key.text for key in self._postponed])
+        text = f"at the disk's limit, `keep:` has left growing files to other nodes: {names}"
+        return [problem("keep_reached", text, "they return when the disk has room for them")]
+
+
+def _has_grown(before: Record | None, record: Record) -> bool:
+    """Return whether a version has added to its file. `before` is the last one known here, if any."""
+    if before is None:
+        return record.sequence > 1
+    return before.root != record.root and descent(before, record) is Descent.CONTINUES
