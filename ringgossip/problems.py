@@ -92,6 +92,7 @@ CODES: Final = {
     "leaving": NOTE,
     "holders_awaited": NOTE,
     "keep_reached": NOTE,
+    "games_hidden": NOTE,
     "not_followed": NOTE,
     "copied_whole": NOTE,
     "artifacts_lost": NOTE,

@@ -88,7 +88,10 @@ class Dedupe:
             order = job()
             if order is None or files.owns(slot.path):
                 return order
-            found = self._users_file(slot, order) or self._other_delivery(slot, record, renamed)
+            found = self.users_file(order)
+            if found is not None and self._local.files.needs_polls(found):
+                self._polled[slot] = record.root
+            found = found or self._other_delivery(slot, record, renamed)
             if found is None:
                 return order
             self._stand_ins[slot] = found
@@ -106,16 +109,13 @@ class Dedupe:
 
         return work
 
-    def _users_file(self, slot: Slot, order: Order) -> str | None:
+    def users_file(self, order: Order) -> str | None:
         """Return a user's file that has all games of an order. Blocks."""
-        equal, source = self._local.files, order.source
+        source = order.source
         if not source.record.is_jsonl and self._local.awaits_snapshot(source.record):
             raise Unsettled("a shared database may be equal")
         self._list_if_due()
-        found = equal.find(source.record, source.path, source.header)
-        if found is not None and equal.needs_polls(found):
-            self._polled[slot] = source.record.root
-        return found
+        return self._local.files.find(source.record, source.path, source.header)
 
     def _other_delivery(self, slot: Slot, record: Record, renamed: Container[ArtifactKey]) -> str | None:
         """Return the path of an equal delivery, or else claim the content for this slot. Blocks."""
@@ -129,6 +129,9 @@ class Dedupe:
                 if rule is None or not rule.dedupes_games or entry.key in renamed or not entry.holds(record):
                     continue
                 other = Slot.of(entry.key, rule.by_node)
+                first = planner.entry(other)
+                if first is None or not first.holds(record):
+                    continue  # It is at a second path, which gives way: see `doubles.py`.
                 if (planner, other) != (self._planner, slot) and exists(folder / other.path):
                     self._local.release(record.root)
                     return str(folder / other.path)

@@ -29,12 +29,15 @@ from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.events import ArtifactDelivered
 from ringgossip.folders.delivery.links import may_link
 from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
+from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import one_by_one
 from ringgossip.node.delivery.commands import Announcer, Commands
 from ringgossip.node.delivery.dedupe import Dedupe
+from ringgossip.node.delivery.doubles import Doubles
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.orders import Job, Orders
 from ringgossip.node.delivery.prefixes import Prefixes
+from ringgossip.node.delivery.second_paths import SecondPaths
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
@@ -105,6 +108,7 @@ class Destination:
         commands: Commands,
         all_: Callable[[], Iterable["Destination"]],
         local_games: LocalGames,
+        doubles: Doubles,
     ) -> None:
         """`all_` returns the destinations of this peer: a pointer and its target may be in different ones."""
         self._all = all_
@@ -129,6 +133,15 @@ class Destination:
         )
         self._prefixes = Prefixes(
             engine=engine, planner=self.planner, orders=self._orders, thread=self._thread
+        )
+        self._doubles = doubles
+        self.second_paths = SecondPaths(
+            engine=engine,
+            planner=self.planner,
+            thread=self._thread,
+            doubles=doubles,
+            has_equal_file=lambda order: self._dedupe.users_file(order) is not None,
+            report=self._report,
         )
         self._announcer = Announcer(self.planner, commands, self._thread, self.problems)
         self._files: DeliveryFolder | None = None
@@ -277,6 +290,7 @@ class Destination:
         await self.mark_all()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._fetch_older_versions)
+            nursery.start_soon(self.second_paths.run)
             await self._deliver(files)
 
     async def _deliver(self, files: DeliveryFolder) -> None:
@@ -288,6 +302,7 @@ class Destination:
                 await self._note_rules(files)
                 await self._remove_misplaced(files)
                 await self._await_local_games()
+                self.second_paths.restore(files)
             if now >= sweep_at:
                 await self._sweep(files)
                 sweep_at = now + SWEEP_SECONDS
@@ -355,7 +370,7 @@ class Destination:
     def _is_misplaced(self, path: str, entry: Entry) -> bool:
         """Return whether `by_node` has changed, or this link is now excluded, or elsewhere with `dedupe`."""
         if (slot := self.planner.slot_of(entry.key)) is not None:
-            return slot.path != path
+            return slot.path != path and self.second_paths.slot_of(path, entry) is None
         rules = (other.planner.rule_for(entry.key) for other in self._all())
         has_moved = any(rule is not None and rule.dedupes_games for rule in rules)
         is_unwanted = has_moved or self.planner.is_excluded(entry.key)
@@ -374,6 +389,7 @@ class Destination:
             entry = entries.get(path)
             if entry is not None and (slot := self.planner.slot_of(entry.key)) and slot not in self._pending:
                 self.planner.mark(slot)
+        await self.second_paths.sweep(batch)
         if files.backups.needs_polls:
             await self._thread.call(files.backups.poll)
         if self._dedupe.needs_polls:
@@ -539,6 +555,9 @@ class Destination:
         if rule is None:
             return
         mirrored = self._orders.is_mirrored(slot)
+        has_games = KINDS[slot.kind].has_games
+        if has_games:
+            await self.second_paths.checking(slot, rule, turn.before)
         if turn.before is not None and rule.once:
             await self._thread.call(partial(files.note_taken, path))
         elif turn.before is not None and self._is_restored_original(turn.before):
@@ -570,6 +589,8 @@ class Destination:
             case PutVersion() as place:
                 if rule.dedupes_games:
                     place = place._replace(record=await self._prefixes.longest(slot, place.record))
+                if has_games and not (turn.before and turn.before.holds(place.record)):
+                    await self._doubles.make_way(place.record)
                 turn.record = place.record
                 turn.swap = place.swap.slots
                 turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))

@@ -31,6 +31,7 @@ from ringgossip.events import (
     StorageTrouble,
 )
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import (
     Cause,
     Drop,
@@ -176,8 +177,11 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
     if not m.inventory.holds(record):
         return out
     m.clean_ups.losing(record)
+    was_predecessor = m.versions.is_predecessor(record)
     m.versions.lost(record)
     out += no_longer_held(m, record, now)
+    if was_predecessor and KINDS[record.kind].has_games and not m.versions.is_ours(record):
+        out += m.earlier.fetch(record, now)  # A reader may have written to it through a second path.
     if record.origin == m.name:
         out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
     if deleted:

@@ -137,6 +137,7 @@ class Queries(MemberQueries):
         self.visible = m.versions.visible
         self.all_visible = m.versions.all_visible
         self.kept = m.versions.kept
+        self.predecessors = m.versions.predecessors
         self.is_ours = m.versions.is_ours
         self.undo_copies = m.undo.copies
         self.has_other_trainer = m.undo.has_other_trainer
@@ -336,6 +337,15 @@ class Queries(MemberQueries):
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
         return offload.plan(self._m, key, copies, force)
+
+    def is_of_earlier_folder(self, record: Record) -> bool:
+        """Return whether a version has our name, but its file was never published from this data folder."""
+        m = self._m
+        if record.origin != m.name:
+            return False
+        # Signing new terms for such a version, as for a pin, gives it our store id.
+        is_amended = m.flags.is_detached(record.key) and m.catalog.get(record.key) == record
+        return is_amended or not m.versions.is_ours(record)
 
     def is_restorable(self, key: ArtifactKey) -> bool:
         """Return whether this is an expired artifact of ours, which a pin brings back from its file."""

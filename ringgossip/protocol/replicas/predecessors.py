@@ -41,6 +41,7 @@ class Stays(NamedTuple):
     retry_at: float = 0.0
 
 
+NOT_COMPARED: Final = Stays("it has not been compared yet")
 _OFFLOADED: Final = Stays(f"it was offloaded; {_REMEDY}")
 
 
@@ -72,10 +73,9 @@ class Predecessors:
 
     def kept(self) -> list[tuple[Record, Stays]]:
         """Return the kept predecessors of databases, and offloaded files, each with why it stays."""
-        unknown = Stays("it has not been compared yet")
         known = self._stays | self._claimed
         return [
-            (record, _OFFLOADED if record.life.offloaded else known.get(record, unknown))
+            (record, _OFFLOADED if record.life.offloaded else known.get(record, NOT_COMPARED))
             for record in self._records()
         ]
 

@@ -22,6 +22,7 @@ from ringgossip._base.log import log
 from ringgossip._base.paths import exists
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
+from ringgossip.folders.delivery.replaced import first_path
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry
 from ringgossip.storage.delivery.contents import signature_at, write_file
@@ -189,8 +190,12 @@ def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Entry | 
         if not target.is_relative_to(replicas):
             continue
         kind, origin, stored_as = str(target.relative_to(replicas)).split("/", 2)
-        for name in (stored_as, re.sub(r"@\d+$", "/", stored_as)):  # A folder's replica is `NAME@N`.
-            if path in (name.removesuffix("/"), f"{origin}/{name.removesuffix('/')}"):
+        # A folder's replica is `NAME@N`, and so is the predecessor behind a second path.
+        named = [(stored_as, path), (re.sub(r"@\d+$", "/", stored_as), path)]
+        if first := first_path(path):
+            named.append((re.sub(r"@\d+$", "", stored_as), first))
+        for name, delivered_as in named:
+            if delivered_as in (name.removesuffix("/"), f"{origin}/{name.removesuffix('/')}"):
                 content = Content(target=str(target))
                 return Entry(ArtifactKey(kind, origin, name), contents=(content,), signature=UNVERIFIED)
     return None

@@ -326,6 +326,20 @@ def overlap(database: sqlite3.Connection, sample: Sample) -> Overlap:
     return Overlap.ALL if all(found) else Overlap.NEWEST
 
 
+def has_any_game(database: sqlite3.Connection, sample: Sample) -> bool:
+    """Return whether `database` has any game, or any row of a large table, that was sampled from another.
+
+    Flags may have changed since. Where nothing else tells the games apart, an equal key is enough.
+    """
+    for table in sample.large_tables if sample.tables else [sample]:
+        games = _reduced(table, _payload(table) or _without_flags(table))
+        # Another file's name: a game in progress must not match by its key alone.
+        with contextlib.suppress(sqlite3.OperationalError):  # It has another schema.
+            if any(_is_same(database, table, game, "another") for game in games):
+                return True
+    return False
+
+
 def overlap_of_copies(old: Path, new: Path) -> Overlap:
     """Like `overlap`, for two snapshots or replicas. Raises `sqlite3.Error`."""
     with open_copy(old) as earlier, open_copy(new) as later:

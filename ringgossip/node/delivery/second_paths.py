@@ -1,0 +1,310 @@
+"""Deliver the games of replaced machines under second paths (`folders/delivery/replaced.py`).
+
+Two sorts of version get one, unless the folder is an inbox, or another file has their games (`doubles.py`):
+
+- One that this folder had when another data folder began its name again. The ledger remembers that: before
+  the new file takes the first path, the second gets an entry without contents.
+- One of this node's own name that an earlier data folder published, if a `share:` entry covers the name. It
+  never gets the first path, where this machine's program may be about to write.
+
+Comparisons may read thousands of files, so they run beside the folder's other deliveries.
+"""
+
+import math
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip.config import DeliverRule
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.errors import OperationFailed
+from ringgossip.folders.delivery.links import may_link
+from ringgossip.folders.delivery.planner import Planner
+from ringgossip.folders.delivery.replaced import (
+    first_path,
+    left_by_replaced,
+    outlives_replica,
+    own_earlier,
+    second_path,
+    was_delivered,
+)
+from ringgossip.kinds import KINDS
+from ringgossip.net.thread_pools import Workers
+from ringgossip.node.delivery.doubles import Doubles, SecondFile
+from ringgossip.node.delivery.overlaps import UNREADABLE
+from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.selection import selection_of
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.storage.delivery.folder import DeliveryFolder
+from ringgossip.storage.delivery.order import LocalCopy, Order, SourceChanged, Unsettled
+
+
+class SecondPaths:
+    """The second paths of one delivery folder. Call `restore` first."""
+
+    _files: DeliveryFolder
+
+    def __init__(
+        self,
+        *,
+        engine: Engine,
+        planner: Planner,
+        thread: Workers,
+        doubles: Doubles,
+        has_equal_file: Callable[[Order], bool],
+        report: Callable[[str, str], None],
+    ) -> None:
+        """`has_equal_file` blocks, and looks for a user's file as `dedupe` does.
+
+        `report` takes a path and why it is not delivered; an empty reason clears that.
+        """
+        self._engine = engine
+        self._query = engine.core.query
+        self._name = engine.core.name
+        self._planner = planner
+        self._thread = thread
+        self._doubles = doubles
+        self._has_equal_file = has_equal_file
+        self._report = report
+        self._by_first: dict[str, set[str]] = {}  # first path -> the second ones that have an entry
+        self._placed: dict[str, SecondFile] = {}  # by second path
+        self._predecessors: set[Record] = set()  # as of the last sweep
+        self._dirty: dict[Slot, None] = {}
+        self._failed: dict[Slot, None] = {}  # tried again at the next sweep
+        self._wake = trio.Event()
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def slot_of(self, path: str, entry: Entry) -> Slot | None:
+        """Return the slot of which this entry's path is a second one; None for any other entry."""
+        first = first_path(path) if KINDS[entry.key.kind].has_games else None
+        slot = None if first is None else self._planner.slot_of(entry.key)
+        return slot if slot is not None and slot.path == first else None
+
+    def shows(self, record: Record) -> bool:
+        """Return whether programs find a version's content in this folder, have taken it, or soon will."""
+        if self._planner.entries.with_root(record.root.hex()):
+            return True
+        if (slot := self._planner.slot_of(record.key)) is None:
+            return False
+        entry = self._planner.entry(slot)
+        if entry is not None and entry.was_taken(record):
+            return True
+        is_noted = second_path(slot.path, record) in self._by_first.get(slot.path, ())
+        return is_noted and slot not in self._failed
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def restore(self, files: DeliveryFolder) -> None:
+        """Find the second paths in the ledger, after a start or a change of the rules."""
+        self._files = files
+        self._by_first = {}
+        for path in list(self._placed):
+            self._forget_file(path)
+        for path, entry in list(files.ledger.entries.items()):
+            if (slot := self.slot_of(path, entry)) is None:
+                continue
+            self._by_first.setdefault(slot.path, set()).add(path)
+            self._mark(slot)
+            record = next(filter(entry.holds, self._query.held(entry.key)), None)
+            if record is not None:
+                self._watch(path, self._second_file(path, entry, record.size, record.is_jsonl))
+            elif entry.contents and not entry.is_link:
+                copy = entry.contents[-1]
+                self._watch(path, self._second_file(path, entry, copy.size, is_jsonl=not copy.header))
+
+    async def checking(self, slot: Slot, rule: DeliverRule, entry: Entry | None) -> None:
+        """Handle the check of a slot of games. Call this before anything changes at its path."""
+        left = [] if entry is None or rule.once else left_by_replaced(self._query, entry.key)
+        for record in left:
+            path = second_path(slot.path, record)
+            if was_delivered(record, entry) and path not in self._planner.entries:
+                await self._thread.call(
+                    partial(self._files.ledger.put, path, Entry(record.key), durable=True)
+                )
+                self._by_first.setdefault(slot.path, set()).add(path)
+        own = self._own_key(slot)
+        held = [] if own is None else self._query.held(own)
+        has_own_earlier = any(map(self._query.is_of_earlier_folder, held))
+        ours = self._own_file(slot)
+        may_displace = ours is not None and self._doubles.note_own_file(ours.key)
+        if slot.path in self._by_first or has_own_earlier or may_displace:
+            self._mark(slot)
+
+    async def sweep(self, paths: Sequence[str]) -> None:
+        """Schedule the checks that no event causes. `paths` are some of the ledger's."""
+        predecessors = set(self._query.predecessors())
+        for record in predecessors ^ self._predecessors:
+            slot = self._planner.slot_of(record.key) if KINDS[record.kind].has_games else None
+            if slot is not None and (slot.path in self._by_first or record.origin == self._name):
+                self._mark(slot)
+        self._predecessors = predecessors
+        for slot in list(self._failed):
+            self._mark(slot)
+        # A volume is mounted late, and its files may wait for minutes until they are published.
+        placed = filter(None, map(self._placed.get, paths))
+        own = [second.key for second in placed if second.key.origin == self._name]
+        found = await self._thread.call(lambda: list(filter(self._awaits_publication, own))) if own else []
+        for slot in filter(None, map(self._planner.slot_of, found)):
+            self._mark(slot)
+
+    def _mark(self, slot: Slot) -> None:
+        self._dirty[slot] = None
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Bring the second paths of the marked slots up to date, until cancelled."""
+        while True:
+            await self._wake.wait()
+            self._wake = trio.Event()
+            while self._dirty:
+                slot = next(iter(self._dirty))
+                del self._dirty[slot]
+                try:
+                    await self._check(slot)
+                except (*UNREADABLE, OperationFailed):
+                    self._failed[slot] = None
+                else:
+                    self._failed.pop(slot, None)
+                await trio.lowlevel.checkpoint()
+
+    # --- this node's own name ---------------------------------------------------------------------
+
+    def _own_key(self, slot: Slot) -> ArtifactKey | None:
+        return ArtifactKey(slot.kind, self._name, slot.name) if slot.origin in ("", self._name) else None
+
+    def _own_file(self, slot: Slot) -> Record | None:
+        """Return the version that this data folder has published under a slot's name."""
+        own = self._own_key(slot)
+        visible = None if own is None else self._query.visible(own)
+        return None if visible is None or self._query.is_of_earlier_folder(visible) else visible
+
+    def _shared_paths(self, key: ArtifactKey) -> list[Path]:
+        shares = (share for share in self._engine.config.share if share.kind == key.kind)
+        return [share.folder / key.name for share in shares if selection_of(share).selects(key.name)]
+
+    def _awaits_publication(self, key: ArtifactKey) -> bool:
+        """Return whether a shared folder has a file of this name that we have not published. Blocks."""
+        newest = self._query.record(key)
+        if newest is None or not self._query.is_of_earlier_folder(newest):
+            return False
+        return any(os.path.isfile(path) for path in self._shared_paths(key))  # noqa: PTH113  never raises
+
+    # --- one slot ---------------------------------------------------------------------------------
+
+    async def _check(self, slot: Slot) -> None:
+        rule = self._planner.rule_for(slot)
+        if rule is None or bool(slot.origin) != rule.is_by_node:
+            return
+        if (ours := self._own_file(slot)) is not None:
+            await self._doubles.make_way(ours)
+        wanted = {} if rule.once else self._wanted(slot)
+        wall = self._query.wall(trio.current_time())
+        for path in sorted(self._by_first.get(slot.path, set()) - wanted.keys()):
+            entry = self._planner.entries.get(path)
+            if entry is None or not outlives_replica(self._query, entry, wall):
+                await self._remove(path, "its version has ended, or is gone")
+        for path, record in wanted.items():
+            if not self._is_at_first_path(slot, record):
+                await self._deliver(slot, rule, path, record)
+
+    def _wanted(self, slot: Slot) -> dict[str, Record]:
+        """Return the versions for the second paths of a slot, each author's latest first."""
+        own = self._own_key(slot)
+        records = own_earlier(self._query, own) if own is not None and self._shared_paths(own) else []
+        noted = self._by_first.get(slot.path, set())
+        entries = filter(None, map(self._planner.entries.get, noted))
+        for key in sorted({entry.key for entry in entries if entry.key != own}):
+            left = left_by_replaced(self._query, key)
+            records += [record for record in left if second_path(slot.path, record) in noted]
+        wanted: dict[str, Record] = {}
+        for record in records:
+            wanted.setdefault(second_path(slot.path, record), record)
+        return wanted
+
+    def _is_at_first_path(self, slot: Slot, record: Record) -> bool:
+        entry = self._planner.entry(slot)
+        if entry is None or not was_delivered(record, entry):
+            return False
+        visible = self._query.visible(record.key)  # A link follows the replica before its entry does.
+        return not entry.is_link or (visible is not None and visible.store == record.store)
+
+    async def _deliver(self, slot: Slot, rule: DeliverRule, path: str, record: Record) -> None:
+        """Put a version at its second path, or remove that path if the version's games are here anyway."""
+        store = self._engine.store
+        if record.origin == self._name and await self._thread.call(
+            partial(self._awaits_publication, record.key)
+        ):
+            await self._remove(path, "this machine has that file")
+            return
+        if (source := store.path_of(record)) is None:
+            raise Unsettled("it is being made whole")
+        header = await self._thread.call(partial(store.header_of, record))
+        order = Order(path, LocalCopy(record, source, header=header), link=may_link(rule))
+        placed = self._placed.get(path)
+        if placed is None or placed.root != record.root.hex():
+            if self._query.is_unlisted(record.key):
+                return
+            second = self._second_file(path, Entry.of(record), record.size, record.is_jsonl)
+            is_present = rule.dedupes_games and await self._thread.call(partial(self._has_equal_file, order))
+            if is_present or await self._doubles.is_double(second, record):
+                await self._remove(path, "another file has its games")
+                return
+            self._by_first.setdefault(slot.path, set()).add(path)
+            self._watch(path, second)
+        store.disclose(record.key)
+        await self._carry_out(order)
+
+    async def _carry_out(self, order: Order) -> None:
+        def deliver() -> bool | Exception:
+            # `Doubles.make_way` may have removed the path while this job waited for the thread.
+            return order.path in self._placed and self._files.deliver_all([order])[0]
+
+        outcome = await self._thread.call(deliver)
+        is_lasting = isinstance(outcome, Exception) and not isinstance(outcome, Unsettled | SourceChanged)
+        self._report(order.path, str(outcome) if is_lasting else "")
+        if isinstance(outcome, SourceChanged):
+            await self._engine.copies.verify(outcome.record, math.inf)  # starts a repair if it is damaged
+        if isinstance(outcome, Exception):
+            raise outcome
+        if outcome:
+            log.info("%s has the games of a replaced machine", self._files.folder / order.path)
+
+    def _second_file(self, path: str, entry: Entry, size: int, is_jsonl: bool) -> SecondFile:
+        rule = self._planner.rule_for(entry.key)
+        return SecondFile(
+            self._files.folder / path,
+            entry.key,
+            entry.root,
+            size,
+            is_jsonl,
+            yields_to_name=rule is not None and (not rule.is_by_node or (rule.dedupe and is_jsonl)),
+            remove=partial(self._remove, path),
+        )
+
+    def _watch(self, path: str, second: SecondFile) -> None:
+        self._forget_file(path)
+        self._placed[path] = second
+        self._doubles.add(second)
+
+    def _forget_file(self, path: str) -> None:
+        if (second := self._placed.pop(path, None)) is not None:
+            self._doubles.discard(second)
+
+    async def _remove(self, path: str, why: str) -> None:
+        """Remove a second path and its entry. Unless it is of our own name, it never returns."""
+        first = first_path(path) or ""
+        if path not in self._by_first.get(first, ()):
+            return
+        self._forget_file(path)
+        if await self._thread.call(partial(self._files.remove, path)):
+            log.info("%s is removed: %s", self._files.folder / path, why)
+        self._report(path, "")
+        self._by_first.get(first, set()).discard(path)
+        if not self._by_first.get(first):
+            self._by_first.pop(first, None)
