@@ -487,12 +487,15 @@ class PledgeWanted(Message):
 
     `records` is empty, or has the sender's own version for each entry. The receiver may then also pledge any
     version that continues it, such as one whose record the sender has yet to get.
+
+    With `within_keep`, the receiver refuses a version that exceeds its own `keep:`.
     """
 
     entries: Entries
     exact: bool = False
     binding: bool = True
     records: Annotated[tuple[Packed, ...], Items(MAX_PLEDGE_RECORDS)] = ()
+    within_keep: bool = False
 
 
 @frozen

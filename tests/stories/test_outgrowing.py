@@ -83,6 +83,19 @@ def test_larger_limits_do_not_attract_all_old_games():
     assert copies(world, range(14)) == {2} and all(len(held(node)) < 17 for node in world.nodes[1:])
 
 
+@pytest.mark.parametrize(("limits", "largest_share"), [((2, 13), 3), ((2, 2, 2, 2), 8)])
+def test_models_are_left_to_a_holder_whose_own_limit_covers_them(limits, largest_share):
+    rules = [replace(RULES, copies=1, keep=(Keep(kind="models", newest=newest),)) for newest in limits]
+    holders = (PeerSpec(f"h{n}", rules=one) for n, one in enumerate(rules))
+    world = cluster(*holders, player=replace(RULES, copies=1))
+    for step in range(16):
+        world.publish(0, "models", f"{step}.db", size=JOB)
+        world.run(1.0)
+    world.run(100.0)
+    assert copies(world, range(16 - max(limits))) == {1}
+    assert len(held(world.nodes[1])) <= 2 + largest_share
+
+
 @pytest.mark.parametrize("limit", [{}, {"newest": 100}])
 def test_holders_that_want_all_games_count_first(limit):
     world = cluster(*trainers(3, newest=1), *trainers(2, "archive", **limit))

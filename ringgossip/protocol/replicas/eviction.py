@@ -7,7 +7,8 @@ verified copy for ten minutes. A holder refuses if it is leaving, or is evicting
 
 Fifteen trainers reach their limits together. Placement's ranking orders the holders of each version
 (`Census.rank_holders`), and each requests pledges only from the first few, its *keepers*. So twelve evict it
-at once. The versions beyond its limits that a node keeps for the others are its *share*.
+at once. The versions beyond its limits that a node keeps for the others are its *share*. Except
+for games, it passes those on to holders with larger limits, which want them anyway.
 
 The *guard* (`guard.py`) decides whether a removal is allowed: whether it has enough pledges, and whether the
 copy has a *claim*, which is a reason to keep it, such as a pin. This node's own publications are never
@@ -63,6 +64,8 @@ class _Pending:
     asked: dict[PeerId, bytes]  # holder -> the entry of the stand-in that we requested it to pledge
     pledged: dict[PeerId, None] = field(default_factory=dict)
     needs_enrolled: bool = False  # One of the pledges must be from an enrolled keeper.
+    # For our share: the holders that rank after us. They pledge only what their own `keep:` covers.
+    after_us: frozenset[PeerId] = frozenset()
 
 
 class Eviction:
@@ -238,6 +241,26 @@ class Eviction:
         unlinked = [peer for peer in stand_ins if peer not in linked]
         return [NeedLink(peer) for peer in unlinked[:_DIALED]]
 
+    def _pass_share_on(self, removal: RemoveCopy, now: float) -> Out:
+        """Try to evict a version of our share, by relying on holders whose own limits cover it.
+
+        A small disk keeps two checkpoints, and an archive fifty. Both have reached their limits, so they rank
+        alike. Games are not passed on: the trainers with the largest limits would end up with all of them.
+        """
+        record = removal.record
+        if KINDS[record.kind].has_games or entry_of(record) in self._leaving:
+            return []
+        holders = self._placement.stand_ins(record, self._guard.needs_exact(record))
+        replicas = (peer for peer in holders if peer != record.signer)
+        linked = {peer: holders[peer] for peer in replicas if self._dialing.linked(peer)}
+        if self._obstacle(removal, linked, now):
+            return []
+        if self._rules.myself().enrolled and not self._has_enrolled_keeper(record, linked):
+            return []
+        after_us = frozenset(linked).difference(self._ranked_before_us(record, holders))
+        self._leaving[entry_of(record)] = _Pending(removal, now + _TIMEOUT, asked={}, after_us=after_us)
+        return self._request_pledges(removal, linked, now)
+
     def _request_pledges(self, removal: RemoveCopy, stand_ins: dict[PeerId, StandIn], now: float) -> Out:
         """Start or continue an eviction, and request a pledge from each holder not yet asked."""
         entry = entry_of(removal.record)
@@ -255,13 +278,11 @@ class Eviction:
         for peer, stand_in in stand_ins.items():
             if eviction.asked.get(peer) != stand_in.entry:
                 eviction.asked[peer] = stand_in.entry
-                out.append(
-                    Send(
-                        peer,
-                        PledgeWanted(stand_in.entry, stand_in.is_exact, is_binding, stand_in.records),
-                        LINK,
-                    )
+                within_keep = peer in eviction.after_us
+                request = PledgeWanted(
+                    stand_in.entry, stand_in.is_exact, is_binding, stand_in.records, within_keep
                 )
+                out.append(Send(peer, request, LINK))
         return out
 
     def pledge_verified(self, record: Record, now: float) -> bool:
@@ -276,7 +297,8 @@ class Eviction:
         for entry, eviction in list(self._leaving.items()):
             if now >= eviction.until:
                 del self._leaving[entry]
-                self._unanswered[eviction.removal.record] = None
+                if not eviction.after_us:
+                    self._unanswered[eviction.removal.record] = None
         out = self._begin_scan(now) if now >= self._scan_at else []
         if self._ahead and now >= self._batch_at:
             self._batch_at = now + self._settings.scan_pause
@@ -321,8 +343,11 @@ class Eviction:
             self._for_next_scan[record] = None
         elif self._growing.keeps_replica(record, now):
             self._for_next_scan[record] = None  # Without a replica, its next version would come whole.
-        elif self._is_our_share(removal) or self._rebalancing.keeps_returning(record, now):
+        elif self._rebalancing.keeps_returning(record, now):
             self._share[record] = None
+        elif self._is_our_share(removal):
+            self._share[record] = None
+            return self._pass_share_on(removal, now)
         elif (obstacle := self._obstacle(removal, self._guard.other_holders(record), now)) in LACKS_HOLDERS:
             self._blocked[record] = obstacle, was_blocked
             return self._try_release(removal, now)  # Holders of unknown later versions may still pledge.
@@ -438,6 +463,8 @@ class Eviction:
             held = self._stand_in_for(entry, request.exact)
             if held is None and entry in theirs:
                 held = self._continuing(theirs[entry])
+            if held is not None and request.within_keep and self._keep.reason_to_evict(held):
+                held = None
             if held is not None and self._pledge(held, request.binding, now):
                 granted.append((entry, held))
             else:
@@ -492,6 +519,9 @@ class Eviction:
 
         Without `is_binding` we promise nothing, and only confirm that the copy is here now.
         """
+        eviction = self._leaving.get(entry_of(held))
+        if eviction is not None and eviction.after_us:
+            del self._leaving[entry_of(held)]  # Others rely on our share, so we stay its keeper.
         if self._rules.is_leaving or self._is_evicting(held, now) or self._is_offloading(held):
             return False
         return not is_binding or self._guard.pledge(held, now + self._settings.pledge, now)
