@@ -4,11 +4,17 @@ A program of its own, since the facade keeps global state. The argument is the n
 """
 
 import asyncio
+import io
 import json
 import os
 import pickle
+import runpy
 import sys
+from contextlib import redirect_stdout
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -36,6 +42,7 @@ AWAITED = {
     "drain",
 }
 BOARD = {"board_type": "hex8", "num_players": 2}
+SPREAD = Path(__file__).with_name("examples") / "spread.yaml"
 
 
 async def use(facts: Facts, opener: str, peer: Any) -> None:
@@ -172,10 +179,48 @@ def use_facade(facts: Facts, other: str) -> None:
     urgent = facade.SyncFacade(data=Path("a")).trigger_priority_sync(source_node=other)
     facts.answer("facade.trigger_priority_sync()", asyncio.run(urgent))
     facts.answer("facade.health_check()", facade.AutoSyncDaemon.get_instance().health_check())
+    use_coordinator(facts)
     games = Path("selfplay.db").resolve()
     assert facade.check_sqlite_integrity(games) and facade.is_database_safe_to_sync(games)
     too_few = facade.verify_game_count(games, 99)
     assert facade.verify_game_count(games, 12) and not too_few and too_few.reason
+
+
+def use_coordinator(facts: Facts) -> None:
+    coordinator = facade.SyncCoordinator.get_instance()
+    for call in (
+        coordinator.sync_games(sources=None, board_types=["hex8"]),
+        facade.sync_models(model_ids=["best.pth"]),
+        facade.sync_training_data(max_age_hours=1),
+        facade.full_cluster_sync([facade.SyncCategory.TRAINING]),
+    ):
+        facts.answer(f"facade.{call.__name__}()", asyncio.run(call))
+    facts.answer("SyncCoordinator.get_status()", coordinator.get_status())
+    facts.answer("SyncCoordinator.health_check()", coordinator.health_check())
+    handlers: dict[str, object] = {}
+    facade.get_sync_router().wire_to_event_router(SimpleNamespace(subscribe=handlers.setdefault))
+    facts.among("the events that wire_to_event_router takes", handlers)
+
+
+def use_examples(facts: Facts) -> None:
+    """Run the programs that need no framework. The others must only exist."""
+
+    def holds(command: str, fact: str) -> bool:
+        module, *words = command.replace("SPREAD", str(SPREAD)).split()
+        if fact == "is there":
+            return find_spec(module) is not None
+        code = None
+        with patch.object(sys, "argv", [module, *words]), redirect_stdout(io.StringIO()):
+            try:
+                runpy.run_module(module, run_name="__main__")
+            except SystemExit as end:
+                code = end.code
+        return fact == f"ends with {code or 0}"
+
+    # In reverse order, `rollouts write` comes before `rollouts read`.
+    for subject in sorted(facts.recorded, reverse=True):
+        if subject.startswith("python -m "):
+            facts.check(subject, partial(holds, subject.removeprefix("python -m ")))
 
 
 def main() -> None:
@@ -186,6 +231,7 @@ def main() -> None:
     use_run_peer(facts)
     use_gone_nodes(facts)
     use_facade(facts, sys.argv[1])
+    use_examples(facts)
     print(json.dumps(facts.lost))
 
 

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import struct
 import subprocess
 import sys
 import tarfile
@@ -30,10 +31,51 @@ _PATH_COLUMNS = {
     "source_states": "path",
 }
 
+_PACKED_SIGNATURES = {"sources": "signature", "source_states": "state", "copies": "state"}
+_SIGNATURE = struct.Struct("<qqqQ")  # size, mtime, ctime, inode
+
+Signatures = dict[tuple[int, ...], tuple[int, ...]]  # from the archived file's to the unpacked file's
+
 
 def like(found: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
     """Return only these keys: a later version may add others."""
     return {key: found.get(key) for key in keys}
+
+
+def _adopt_in_index(index: Path, signatures: Signatures, inodes: dict[int, int]) -> None:
+    # The index may have the ctime from before a rename, so a file is found by its mtime and inode.
+    unpacked = {(mtime, inode): new for (_, mtime, _, inode), new in signatures.items()}
+    for table, column in _PACKED_SIGNATURES.items():
+        for (packed,) in change(index, f"SELECT {column} FROM {table} WHERE length({column}) = 32"):
+            _, mtime, _, inode = _SIGNATURE.unpack(packed)
+            if new := unpacked.get((mtime, inode)):
+                statement = f"UPDATE {table} SET {column} = ? WHERE {column} = ?"
+                change(index, statement, _SIGNATURE.pack(*new), packed)
+    for held in change(index, "SELECT mtime, inode FROM holdings"):
+        if new := unpacked.get(held):
+            statement = "UPDATE holdings SET ctime = ?, inode = ? WHERE mtime = ? AND inode = ?"
+            change(index, statement, *new[2:], *held)
+    for (inode,) in change(index, "SELECT inode FROM lost_files WHERE successor != ''"):
+        change(index, "UPDATE lost_files SET inode = ? WHERE inode = ?", str(inodes[int(inode)]), inode)
+
+
+def _adopt_in_ledger(ledger: Path, signatures: Signatures) -> None:
+    for (entry,) in change(ledger, "SELECT entry FROM delivered"):
+        fields = json.loads(entry)
+        if fields[4]:
+            fields[4] = signatures.get(tuple(fields[4]), fields[4])
+            change(ledger, "UPDATE delivered SET entry = ? WHERE entry = ?", json.dumps(fields), entry)
+
+
+def _adopt_in_watch(watch: Path, inodes: dict[int, int]) -> None:
+    """A replica that a program writes to has two files in `written/`, which are named after its inode."""
+    fields = json.loads(watch.read_text())
+    fields["inode"] = inodes[fields["inode"]]
+    fields["heir_inode"] = inodes.get(fields["heir_inode"], 0)
+    watch.write_text(json.dumps(fields))
+    stem = f"{watch.stem.partition('-')[0]}-{fields['inode']}"
+    for file in (watch, watch.with_suffix(".lines")):
+        file.rename(file.with_stem(stem))
 
 
 class Stored:
@@ -47,6 +89,7 @@ class Stored:
             archive.extractall(self.root)
             for entry in archive:
                 self._restore_extras(entry)
+            self._entries = archive.getmembers()
             for entry in archive:  # tarfile drops the nanoseconds.
                 mtime = int(Decimal(entry.pax_headers.get("mtime", entry.mtime)) * 10**9)
                 os.utime(self.root / entry.name, ns=(mtime, mtime), follow_symlinks=False)
@@ -74,6 +117,7 @@ class Stored:
         root, quoted = str(self.root), json.dumps(str(self.root))[1:-1]
         self.fill_in("*/node.yaml", "@ROOT@", quoted)
         self.fill_in("*/data/shared_folders.json", "@ROOT@", quoted)
+        self.fill_in("*/data/written/*.json", "@ROOT@", quoted)
         self.fill_in("*/data/last_command", "@ROOT@", root)
         for index in self.root.glob("*/data/index.db"):
             for (table,) in change(index, "SELECT name FROM sqlite_master"):
@@ -104,6 +148,22 @@ class Stored:
                 target = link.resolve()
                 link.unlink()
                 link.symlink_to(target)
+
+    def adopt_signatures(self) -> None:
+        """Make the private files name the unpacked files' inodes and times, as after an upgrade in place."""
+        signatures: Signatures = {}
+        for entry in self._entries:
+            if not entry.isdir() and os.path.lexists(path := self.root / entry.name):
+                stat = path.lstat()
+                archived = tuple(json.loads(entry.pax_headers["comment"]))
+                signatures[archived] = stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino
+        inodes = {archived[3]: unpacked[3] for archived, unpacked in signatures.items()}
+        for index in self.root.glob("*/data/index.db"):
+            _adopt_in_index(index, signatures, inodes)
+        for ledger in self.root.glob("*/data/delivered/*.db"):
+            _adopt_in_ledger(ledger, signatures)
+        for watch in list(self.root.glob("*/data/written/*.json")):
+            _adopt_in_watch(watch, inodes)
 
     def fill_in(self, pattern: str, placeholder: str, value: str) -> None:
         for file in self.root.glob(pattern):

@@ -7,15 +7,16 @@ from pathlib import Path
 
 import pytest
 import yaml
+from releases import ADMITTED
 
 from ringgossip.config.settings import DeliverRule, RetentionRule, ShareFolder
 from tests.released.behaviour.playing import SETUPS, Seen, play, setups_of
 
 HERE = Path(__file__).parent
-RECORDED = {path.parent.name: json.loads(path.read_text()) for path in sorted(HERE.glob("*/behaviour.json"))}
+RECORDED = {version: json.loads((HERE / version / "behaviour.json").read_text()) for version in ADMITTED}
 CORRECTIONS = yaml.safe_load((HERE / "behaviour/corrections.yaml").read_text())
 CORRECTED = json.loads((HERE / "behaviour/corrected.json").read_text())  # where no release was right
-UNRELEASED_KEYS = {"deliver": {"exclude"}}  # Each gets a setup once a release can record it.
+UNRELEASED_KEYS: dict[str, set[str]] = {}  # Each gets a setup once a release can record it.
 
 
 def corrected_since(version: str) -> set[str]:

@@ -9,6 +9,7 @@ import shutil
 import struct
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -872,3 +873,67 @@ def test_0_9_games_stay_and_neither_copies_nor_ended_names_are_published(sandbox
     assert listed.keys() == expected.keys()
     changed = [text for text, (sequence, _, _) in expected.items() if listed[text].sequence != sequence]
     assert changed == ["games/player/jobs/030/games.jsonl"]
+
+
+# --- 0.10.0 ---------------------------------------------------------------------------------------
+
+
+def unpack_0_10(sandbox: Sandbox) -> Stored:
+    old = Stored(sandbox, "0.10.0", by_reading)
+    old.adopt_signatures()
+    return old
+
+
+def start_0_10(old: Stored, node: str, seed: str = "") -> str:
+    """Start a node, and return its address."""
+    old.remember(node)
+    return old.start(node, RINGGOSSIP_SEEDS=seed or old.sandbox.silent_address())["address"]
+
+
+def lines_below(folder: Path) -> list[str]:
+    return sorted(line for file in folder.rglob("*.jsonl") for line in file.read_text().splitlines())
+
+
+def test_0_10_displaced_saves_stay_and_written_lines_are_passed_on_once(sandbox: Sandbox) -> None:
+    old = unpack_0_10(sandbox)
+    start_0_10(old, "one")
+    for name in ("best.pth", "last.pth"):
+        saved = old.expected["saves"]["one"][name]
+        assert by_reading(old.wait("one", "models", name, "--origin", "one")) == saved
+
+    becomes(lambda: lines_below(old.data("one") / "rescued"), old.expected["rescued"])
+    heir = old.root / "one/selfplay/job-1/games.jsonl"
+    becomes(lambda: lines_below(heir.parent), old.expected["taken over"])
+    published = partial(old.wait, "one", "games", "job-1/games.jsonl", "--origin", "one")
+    becomes(lambda: by_reading(published()), by_reading(heir))
+    assert "rescued" in json.dumps(old.status("one")["problems"])
+
+
+def test_0_10_lost_games_shared_out_files_and_outranked_models_are_delivered(sandbox: Sandbox) -> None:
+    old = unpack_0_10(sandbox)
+    models, games = old.expected["models"], old.expected["synced"]
+    # It equals a file that the player deleted long ago, so it is no rename of that one.
+    again = save(old.root / "player/games/results/again.jsonl", old.expected["deleted"].encode())
+    seed = start_0_10(old, "one")
+    for node in ("two", "three", "player"):
+        start_0_10(old, node, seed)
+    old.arrives("player/npz", old.expected["npz"])
+    old.arrives("one/synced/player/results/again.jsonl", again)
+
+    (last := old.root / "three/models/last.pth").write_bytes(model(3, 2))
+    for node in ("one", "two", "player"):
+        old.arrives(f"{node}/models", models | {"last.pth": by_reading(last)})
+    for node in ("two", "three"):
+        old.ask(node, "withdraw", f"models/{node}/best.pth")
+    sequence = old.expected["listed"]["models/one/last.pth"][0]
+    old.ask(
+        "two", "rollback", "models", "last.pth", "--origin", "one", "--to", sequence, "--timeout", TIMEOUT
+    )
+    old.arrives("player/models", models | old.expected["saves"]["one"])
+
+    synced = old.root / "one/synced"
+    found = {
+        str(path.relative_to(synced)): by_reading(path) for path in synced.rglob("*") if path.is_symlink()
+    }
+    assert found == games | {"player/results/again.jsonl": by_reading(again)}
+    assert sum(text.endswith("/old.pth") for text in old.listed("player")) == 1

@@ -28,6 +28,8 @@ from ringgossip.cli.app import app
 from ringgossip.simulation import read_story
 
 CONFIGURATIONS = ("node.yaml", "variables: ")
+# 0.10.0 left events out of the log for programs, and counted them in such lines. That log is now complete.
+ENDED = {"a summary in RINGGOSSIP_LOG=json"}
 PAGES = ("/", "/health", "/status", "/metrics", "/cluster", "/cluster/live", "/cluster/artifacts")
 
 
@@ -92,7 +94,7 @@ def test_stories_and_extensions_still_load(sandbox: Sandbox) -> None:
 
 
 def listen_like_0_9(data: Path) -> Iterator[dict[str, Any]]:
-    """Subscribe to a peer's events, and return them as the library of 0.9.0 reads them."""
+    """Subscribe to a peer's events, and return them as the libraries of 0.9.0 and 0.10.0 read them."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(TIMEOUT)
         moved = data / "socket"
@@ -360,8 +362,9 @@ class Tour:
         shutil.rmtree(folder / "step-1")
         self.ask("commit e-out --data e --copies 1 --timeout", TIMEOUT)
         expired = next(event for event in events if event["event"] == "ArtifactExpired")
-        fields = (f"{name} is set" for name, value in expired.items() if value)
-        self.facts.among("ArtifactExpired for the library of 0.9.0", fields)
+        fields = [f"{name} is set" for name, value in expired.items() if value]
+        for version in ("0.9.0", "0.10.0"):
+            self.facts.among(f"ArtifactExpired for the library of {version}", fields)
         assert self.ask("versions models --data e", subject="versions without a name")["versions"]
         self.facts.answer("status --json with commits", self.json("status", "--data", "e"))
 
@@ -396,7 +399,7 @@ def test_answers_of_commands_pages_and_python_calls(sandbox: Sandbox) -> None:
     tour.collecting_a_table()
     tour.first_machine()
     assert tour.facts.losses() == {}
-    unchecked = tour.facts.recorded.keys() - tour.facts.lost.keys()
+    unchecked = tour.facts.recorded.keys() - tour.facts.lost.keys() - ENDED
     assert [subject for subject in unchecked if not subject.startswith(("ringgossip", *CONFIGURATIONS))] == []
 
 

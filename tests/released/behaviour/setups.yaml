@@ -197,3 +197,13 @@ setups:
       - 'other.jsonl={"game":2}\n'
       - other.jsonl+
       - "c: copy.jsonl+"
+
+  deliver exclude:
+    since: [0, 10]
+    deliver: [{exclude: ["*_optimizer.pth", wandb, /scratch, run/logs]}]
+    steps: *clutter
+  dedupe, of models:
+    since: [0, 10]
+    share: [{dedupe: true}]
+    deliver: [{dedupe: true}]
+    steps: [best.pth=1, "c: best.pth=1", "c: best.pth=2", best.pth=3]
