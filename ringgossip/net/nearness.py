@@ -3,15 +3,16 @@
 A peer advertises first the address by which it reaches its seeds, because all members can dial that one.
 Often it belongs to a VPN, and two machines on one LAN would send each checkpoint through their uplink.
 
-An address is nearer if it accepts a connection clearly sooner. When the times are alike, the default route
-wins, because a tunnel runs on top of it. A slower address never completes its connection, so the member does
-not see the attempt.
+An address is nearer if it accepts a connection clearly sooner. When the times are alike, a link leaves
+only a tunnel, which runs on top of another network. Between two real networks, equal times say nothing about
+bandwidth. A slower address never completes its connection, so the member does not see the attempt.
 """
 
 import socket
 from typing import Final
 
-OUTSIDE: Final = ("192.0.2.1", "2001:db8::1")  # reserved for documentation, so the default routes apply
+from ringgossip.net.tunnels import interfaces
+
 _ALIKE: Final = 0.02  # seconds by which round trips may differ; it also covers a busy event loop
 
 
@@ -20,15 +21,14 @@ def connect_within(rtt: float, *, host: str, other: str) -> float:
 
     A link that has moved never meets the condition for moving back.
     """
-    if _takes_default_route(other) and not _takes_default_route(host):
+    if _takes_tunnel(host) and not _takes_tunnel(other):
         return rtt + _ALIKE
     return max(0.0, (rtt - _ALIKE) / 2)
 
 
-def _takes_default_route(host: str) -> bool:
-    """Return whether packets to a host leave from the same address as those to the internet."""
-    source = source_towards(host)
-    return source is not None and source in map(source_towards, OUTSIDE)
+def _takes_tunnel(host: str) -> bool:
+    interface = interfaces().get(source_towards(host) or "")
+    return interface is not None and interface.is_tunnel
 
 
 def source_towards(target: str) -> str | None:

@@ -21,9 +21,10 @@ import trio
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.identity import Address
-from ringgossip.net.nearness import OUTSIDE, source_towards
+from ringgossip.net.nearness import source_towards
 from ringgossip.net.sockets import is_literal
 
+OUTSIDE = ("192.0.2.1", "2001:db8::1")  # reserved for documentation, so the default routes apply
 _INTERVAL = 10.0  # seconds between checks
 _MAX_FURTHER = 2  # addresses beside those of the default routes; each wrong one delays a member's dial
 _MAX_TARGETS = 16  # of each sort, whose routes are looked up in one check
