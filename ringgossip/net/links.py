@@ -8,6 +8,7 @@ rate-limited (promise S7).
 import errno
 import ipaddress
 import math
+import operator
 import socket
 import time
 from collections import OrderedDict, deque
@@ -462,7 +463,7 @@ class Links:
             way = DialedRoute(route, dial, self._ranking.passed_over(route, dial) | failed)
             if dial.peer in (None, opened.certificate.peer_id):
                 return opened, way
-            # Private addresses are not unique: a different member answered. Keep that link anyway.
+            # A node that we did not know has answered. Keep that link: see `_may_answer`.
             failed[route.name] = f"{opened.certificate.name} answered there"
             self._route_failed(route, dial, failed[route.name])
             self._nursery.start_soon(self._contained, dial.address, self._run_link, opened, dial.address, way)
@@ -481,7 +482,8 @@ class Links:
                 self._route_failed(route, dial, reason, isinstance(error, RouteDown))
                 return Refused(reason, stranger=False)
             host = peer_host(sock)
-            opened = await self._handshaker.run_handshake(sock, dial.address, server=False)
+            wants = partial(self._may_answer, dial)
+            opened = await self._handshaker.run_handshake(sock, dial.address, server=False, wants=wants)
         if isinstance(opened, Refused) and opened.lost_packets:
             self._black_holes.found(host, trio.current_time())
         if isinstance(opened, Verified):
@@ -489,6 +491,18 @@ class Links:
         elif opened.foreign or not (opened.stranger or opened.keyless):
             self._route_failed(route, dial, opened.reason)
         return opened
+
+    def _may_answer(self, dial: Dial, peer: PeerId) -> bool:
+        """Return whether to complete the handshake with the peer that has answered a dial.
+
+        Private addresses are not unique, and a member can advertise a proxy of its own that leads to another
+        member. Our link to that one must not move there. But a new node may have taken over the address of
+        a lost one, and this dial may be the only way to meet it.
+        """
+        core = self._host.core
+        if dial.peer in (None, peer) or core.query.member(peer) is None:
+            return True
+        return peer == core.me  # The core closes that link; refusing it would log us as an intruder.
 
     def _route_failed(self, route: Route, dial: Dial, reason: str, itself: bool = False) -> None:
         """Deprioritise a route for a while; report it once if the route `itself` is down for all peers."""
@@ -562,7 +576,8 @@ class Links:
             if sock is None:
                 continue
             tried.add(address)
-            opened = await self._handshaker.run_handshake(sock, address, server=False)
+            wants = partial(operator.eq, link.peer)
+            opened = await self._handshaker.run_handshake(sock, address, server=False, wants=wants)
             if isinstance(opened, Verified):
                 # The core closes the old link and moves its requests to the new one.
                 way = DialedRoute(route, dial, {})

@@ -22,7 +22,7 @@ import trio
 
 from ringgossip._base.processes import close_in_children
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.identity import Address
+from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.identity.credentials import (
     ALPN,
@@ -206,6 +206,13 @@ class Verified:
     extension: Extension | None = None  # the signed extension of its join token that the peer presented
 
 
+Wants = Callable[[PeerId], bool]  # whether we want a link to the peer that has answered
+
+
+def _any_peer(peer: PeerId) -> bool:
+    return True
+
+
 class Handshaker:
     """Performs the handshake on dialled and accepted connections."""
 
@@ -225,12 +232,15 @@ class Handshaker:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
         return None
 
-    async def run_handshake(self, sock: socket.socket, address: Address, server: bool) -> Verified | Refused:
+    async def run_handshake(
+        self, sock: socket.socket, address: Address, server: bool, wants: Wants = _any_peer
+    ) -> Verified | Refused:
         """Return the authenticated connection, or close `sock` and return why it was refused.
 
-        `address` is the peer's address, for the log.
+        `address` is the peer's address, for the log. A peer that `wants` rejects is refused before the
+        handshake is complete, because it would then close the link that it already has with us.
         """
-        opened = await self._open(sock, address, server, self._credentials.ssl_context(server))
+        opened = await self._open(sock, address, server, self._credentials.ssl_context(server), wants)
         assert not isinstance(opened, TlsStream)
         return opened
 
@@ -241,10 +251,10 @@ class Handshaker:
 
         `context` serves HTTP clients, and switches to the members' context for members.
         """
-        return await self._open(sock, address, True, context)
+        return await self._open(sock, address, True, context, _any_peer)
 
     async def _open(
-        self, sock: socket.socket, address: Address, server: bool, context: ssl.SSLContext
+        self, sock: socket.socket, address: Address, server: bool, context: ssl.SSLContext, wants: Wants
     ) -> Verified | Refused | TlsStream:
         try:
             name = None if server else server_name(self._credentials.name_key, time.time())
@@ -258,6 +268,8 @@ class Handshaker:
             # On the HTTPS port, drain before closing: a TCP reset would hide our TLS alert from the client.
             if isinstance(verified, Refused) and context is not self._credentials.ssl_context(server):
                 await stream.end_refused()
+            if isinstance(verified, Verified) and not wants(verified.certificate.peer_id):
+                verified = Refused(f"{verified.certificate.name} answered there", stranger=False)
             if isinstance(verified, Verified):
                 verified = await self._exchange_proofs(verified, server)
             return verified

@@ -6,6 +6,7 @@ import shutil
 import socket
 import ssl
 import time
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -229,6 +230,23 @@ async def test_unexpected_peer_is_reported_as_a_failed_dial(nodes) -> None:
         alice.perform([Dial(bob.address, carol.peer_id)])
         assert await alice.core.until("dial_failed") == [(bob.address, "bob answered there")]
         assert (await alice.core.until("link_opened"))[0][2] == "bob"
+
+
+async def test_dial_for_one_member_leaves_the_link_to_another_that_answers(nodes) -> None:
+    async with (
+        open_node(nodes.alice) as alice,
+        open_node(nodes.bob) as bob,
+        open_node(nodes.carol) as carol,
+    ):
+        await alice.link(bob)
+        links = alice.links.all(), bob.links.all()
+        alice.core.me = alice.peer_id
+        bobs = SimpleNamespace(facts=SimpleNamespace(abilities=()))
+        alice.core.query.member = {bob.peer_id: bobs}.get
+        alice.perform([Dial(bob.address, carol.peer_id)])
+        assert await alice.core.until("dial_failed") == [(bob.address, "bob answered there")]
+        await until_async(lambda: bob.core.told("packet_refused") or len(bob.links.all()) > 1)
+        assert (alice.links.all(), bob.links.all()) == links
 
 
 async def test_silent_connections_are_closed_and_members_still_get_in(nodes, monkeypatch) -> None:
