@@ -17,6 +17,7 @@ from ringgossip._base.result_types import register_with_yaml
 from ringgossip.api.connection import SILENCE, Broken, Connection
 from ringgossip.api.declaring import Call, Parts
 from ringgossip.api.event_messages import events_in
+from ringgossip.api.preloading import preload
 from ringgossip.api.verbs import Verbs
 from ringgossip.errors import PeerGone, TimedOut, UsageError
 from ringgossip.identity import Address
@@ -39,8 +40,8 @@ def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SIL
     A call raises `TimedOut` if the peer sends nothing for `patience` seconds.
     Raises `PeerGone` if no peer runs there, and `UsageError` if no data folder is given or found.
     """
+    preload()
     hint = ""
-    # Trying the variable first saves each worker process the import of `config`.
     if data is None and not (data := os.environ.get("RINGGOSSIP_DATA", "").strip()):
         from ringgossip.config.environment import program_data
 
@@ -60,9 +61,11 @@ class Client(Verbs):
     """A blocking client for a local peer. Every call raises `PeerGone` if the peer is not running."""
 
     _connect: type[Connection] = Connection
-    _for_yaml = True  # Our own commands write no results as YAML, and save the import of PyYAML.
+    _is_in_program = True  # Our own commands are short and write no YAML, so they save some imports.
 
     def __init__(self, data: str | os.PathLike[str], *, patience: float = SILENCE) -> None:
+        if self._is_in_program:
+            preload()
         self._data = os.path.abspath(data)  # noqa: PTH100 - pathlib alone costs a fifth of the import
         self._silence_timeout = patience
         self._idle: list[Connection] = []
@@ -146,7 +149,7 @@ class Client(Verbs):
 
     def converse(self, call: Call) -> Generator[Connection, None, Any]:
         """Make a call without blocking: yield the connection whenever the caller must wait to read."""
-        if self._for_yaml:
+        if self._is_in_program:
             register_with_yaml()
         # Only an attached program may send `quiet`: a client's peer may be 0.1.0, which refuses it.
         given = {**call.arguments, "quiet": True} if call.quiet and self._about else call.arguments
@@ -190,6 +193,12 @@ class Client(Verbs):
             if "error" in message:
                 raise unpack_error(message["error"])
             return call.read(message["result"], parts)
+
+
+class CommandClient(Client):
+    """The client of our own commands."""
+
+    _is_in_program = False
 
 
 class Listener:

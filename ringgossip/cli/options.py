@@ -150,8 +150,8 @@ def data_folder(data: Path | None, config: Path | None = None) -> Path:
 
 def local_client(data: Path | None) -> "Client":
     """Connect to the peer in `data_folder(data)`; raises `PeerGone` if none is running."""
-    from ringgossip.client import connect
+    from ringgossip.api.client import CommandClient
 
-    client = connect(data_folder(data))
-    client._for_yaml = False
+    client = CommandClient(data_folder(data))
+    client.greet()
     return client

@@ -3,6 +3,9 @@
 An unexpected exception in one link, publication, folder or background task aborts only that.
 Its traceback is logged, and `status` counts it. Only an exception from the protocol
 core stops the peer, because the core's state may then be inconsistent.
+
+After `pip install --upgrade`, a module that the peer imports for the first time may not fit those in memory.
+That is no bug, so the log then names the upgrade.
 """
 
 from collections.abc import Awaitable, Callable
@@ -11,6 +14,7 @@ import trio
 
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.compat import BaseExceptionGroup
+from ringgossip._base.installation import replacement
 from ringgossip._base.log import log
 from ringgossip.errors import PeerGone
 
@@ -25,6 +29,7 @@ class Faults:
     def __init__(self) -> None:
         self.count = 0
         self.last: str | None = None
+        self.replacement = ""  # what had become of the package at the last fault, if it was replaced
 
     def contain(self, what: str, error: Exception) -> None:
         """Log and count the `error` that aborted `what`, or re-raise it if it came from the protocol core.
@@ -40,7 +45,11 @@ class Faults:
         """Log and count the `error` that aborted `what`. Never raises."""
         self.count += 1
         self.last = f"{what}: {first_of(error)!r}"
-        log.error("a bug in ringgossip ended %s", what, exc_info=error)
+        self.replacement = replacement()
+        if self.replacement:
+            log.error("%s while this peer was running: restart the peer (%s)", self.replacement, self.last)
+        else:
+            log.error("a bug in ringgossip ended %s", what, exc_info=error)
 
     async def keep_running(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
         """Run a long-lived background task, and restart it with backoff when it fails."""
