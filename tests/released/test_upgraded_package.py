@@ -99,6 +99,7 @@ def running_peer(sandbox: Sandbox, python: str, package: Path) -> Iterator[Path]
         peer = subprocess.Popen(command, cwd=sandbox.root, env=environment, stdout=output, stderr=output)
     try:
         until(lambda: '"Ready"' in log.read_text())
+        status(sandbox)  # By its answer, the tasks that it starts last have imported their modules.
         yield log
     finally:
         peer.kill()
