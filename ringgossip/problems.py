@@ -31,6 +31,7 @@ CODES: Final = {
     "certificate_expired": FATAL,
     "gossip_key_refused": FATAL,
     "disk_failed": FATAL,
+    "package_replaced": ERROR,
     "disk_error": ERROR,
     "peer_too_old": ERROR,
     "bad_chunks": ERROR,

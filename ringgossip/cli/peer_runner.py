@@ -283,6 +283,9 @@ class _PeerRunner:
                 for line in str(error).splitlines():
                     self._journal.tell(f"not reloaded: {line}", "error")
                 continue
+            except ImportError as error:  # The first reload imports modules, perhaps of a later release.
+                peer.note_fault("a reload", error)
+                continue
             self._config = peer.config
             self._journal.tell(f"reloaded: {', '.join(changed) or 'no reloadable key has changed'}")
             if waiting:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ringgossip._base.locations import CREDENTIALS, JOIN_TOKEN, default_data, last_flag
-from ringgossip._base.text import quoted
+from ringgossip._base.quoting import quoted
 from ringgossip.config.environment import (
     TOKEN_VARIABLE,
     USUAL_CREDENTIALS,

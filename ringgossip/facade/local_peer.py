@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import ringgossip
+from ringgossip._base.installation import replacement
 from ringgossip._base.locations import used_data
 from ringgossip.api.client import ANOTHER_PEER, Client
 from ringgossip.api.connection import SILENCE
+from ringgossip.api.preloading import preload
 from ringgossip.api.verbs import VERBS
 from ringgossip.config import load_config
 from ringgossip.config.environment import standalone_data, token_in_environment
@@ -26,6 +28,7 @@ class LocalPeer:
     """The local peer: an already running one, or one that we run until the program exits. Thread-safe."""
 
     def __init__(self, data: str | os.PathLike[str] | None, config: str | os.PathLike[str] | None) -> None:
+        preload()
         self._given = data
         self._data = data or os.environ.get("RINGGOSSIP_DATA", "").strip() or used_data()
         self._config = config if config is not None else os.environ.get("RINGGOSSIP_CONFIG")
@@ -39,7 +42,7 @@ class LocalPeer:
         """Return a handle to the peer, starting it if needed. Raises `UsageError` if none is configured."""
         with self._lock:
             if self._peer is None:
-                self._peer = self._found() or self._run()
+                self._peer = self._found() or self._run_if_possible()
             return self._peer
 
     @property
@@ -105,6 +108,18 @@ class LocalPeer:
             return Path(self._config)
         here = Path("node.yaml")
         return here if here.is_file() else None
+
+    def _run_if_possible(self) -> Any:
+        """Start a peer. That imports further modules, which after an upgrade may not fit the loaded ones."""
+        try:
+            return self._run()
+        except ImportError:
+            if not (cause := replacement()):
+                raise
+            raise PeerGone.because(
+                f"no peer runs, and this program cannot start one, because {cause} while it was running",
+                "start the peer, or restart the program",
+            ) from None
 
     def _run(self) -> Any:
         path = self._configuration()

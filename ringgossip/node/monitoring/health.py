@@ -7,6 +7,7 @@ from typing import Any
 import trio
 
 from ringgossip._base.clock import wall_time
+from ringgossip._base.installation import replacement
 from ringgossip._base.text import count_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity.member import MemberState
@@ -48,6 +49,7 @@ class Facts:
     keys_refused: str  # a member that accepts none of our gossip keys, or empty
     seed_refused: tuple[str, str] | None  # (seed whose handshake was recently refused, reason)
     deferred: tuple[str, float] | None  # (why a snapshot is deferred, since when)
+    replacement: str = ""  # what has become of the package, if work fails since it was replaced
     checking: int = 0  # copies in a moved or restored data folder that await verification
     seeds_from_bucket: bool = False  # no `seeds:` are configured, but a bucket is
     refuses_members: bool = False  # `peer_too_old` then says why this node may be alone
@@ -70,6 +72,9 @@ def problems_in(facts: Facts) -> Iterator[Problem]:
         and facts.now - facts.started > min(window, 30.0)
     ):
         yield from _alone(facts)
+    if facts.replacement:
+        text = f"{facts.replacement} while this peer was running, so some of its work fails"
+        yield problem("package_replaced", text, "restart the peer")
     if facts.storage is not None and facts.now - facts.storage[1] <= window:
         text, remedy = f"the disk: {facts.storage[0]}", "the peer resumes once the disk works"
         yield problem("disk_failed" if facts.missing and not facts.moving else "disk_error", text, remedy)
@@ -227,6 +232,7 @@ class Watch:
             keys_refused="" if tally.keys is None else tally.keys.text,
             seed_refused=self._seed_refused(),
             deferred=tally.deferral(),
+            replacement=engine.faults.replacement if tally.deferral() is None else replacement(),
             storage=None if tally.storage is None else (tally.storage.text, tally.storage.at),
             checking=engine.store.unsure()[0],
         )

@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import IO, Any
 
 from ringgossip import __version__
+from ringgossip._base.installation import replacement
 from ringgossip._base.processes import command
-from ringgossip.errors import PeerGone, StoreError
+from ringgossip.errors import PeerGone, SnapshotPostponed, StoreError
 from ringgossip.storage.files.private_folders import private_folders
 from ringgossip.storage.snapshots.hash_lists import HashLists
 
@@ -155,6 +156,8 @@ class HelperProcess:
         process = self._process
         if process is not None and self._owner == os.getpid() and process.poll() is None:
             return process
+        if cause := replacement():
+            raise SnapshotPostponed(f"{cause} while this peer was running: restart the peer")
         try:
             self._process = subprocess.Popen(
                 command("ringgossip.storage.snapshots.process", self._python),

@@ -506,7 +506,7 @@ def _reply(request: dict[str, Any], blob: bytes, lists: HashLists) -> Answer:
     """Serve only a peer of our release. The helper starts on first use, perhaps after an upgrade."""
     if request.pop("release", None) != __version__:
         text = f"ringgossip {__version__} was installed while this peer was running: restart the peer"
-        return {"error": "StoreError", "text": text}, b""
+        return {"error": "SnapshotPostponed", "text": text}, b""
     if request["operation"] == "resume":
         start_follower()
         facts, _ = answer(request | lists.decode(blob))

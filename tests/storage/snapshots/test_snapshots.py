@@ -224,7 +224,7 @@ def test_helper_of_another_release_asks_for_a_restart(
     helper: SnapshotHelper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringgossip.storage.snapshots.helper_process.__version__", "0.0.1")
-    with pytest.raises(StoreError, match="restart the peer"):
+    with pytest.raises(SnapshotPostponed, match="restart the peer"):
         helper.fingerprint(tmp_path / "games.db")
 
 
