@@ -3,11 +3,15 @@
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import Manifest
-from ringgossip.errors import StoreError
+from ringgossip.content.record import Record
+from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.protocol.catalog.delivered import Content
+from ringgossip.storage.files.disk import read_at
+from ringgossip.storage.files.hashing import hash_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +20,18 @@ class Chunks:
 
     manifest: Manifest
     read: Callable[[int], memoryview]
+
+    @classmethod
+    def of_file(cls, fd: int, record: Record) -> "Chunks | None":
+        """Hash an open copy of a version; return None if it has other bytes."""
+        step = record.chunk_size
+        try:
+            manifest = Manifest(record.size, step, hash_file(partial(read_at, fd), record.size, step))
+        except ArtifactRefused:  # It is shorter.
+            return None
+        if manifest.root != record.root:
+            return None
+        return cls(manifest, lambda index: memoryview(os.pread(fd, step, index * step)))
 
     def _verified(self, index: int) -> memoryview:
         chunk = self.read(index)
@@ -53,9 +69,19 @@ class Chunks:
         for index in range(size // step, self.manifest.chunk_count):
             yield self._verified(index)[max(0, size - index * step) :]
 
+    def lines_after(self, size: int) -> Iterator[memoryview]:
+        """Like `after`, but end each piece with a line, so that no other writer's line lands inside one."""
+        rest = b""
+        for chunk in self.after(size):
+            data = rest + chunk
+            end = data.rfind(b"\n") + 1
+            yield memoryview(data)[:end]
+            rest = data[end:]
+        yield memoryview(rest)
 
-def append(fd: int, chunks: Chunks, size: int) -> None:
+
+def append(fd: int, chunks: Chunks, size: int, *, is_lines: bool = False) -> None:
     """Write what follows the first `size` bytes. `fd` has O_APPEND, so no other writer's bytes are lost."""
-    for chunk in chunks.after(size):
-        while chunk:
-            chunk = chunk[os.write(fd, chunk) :]
+    for piece in chunks.lines_after(size) if is_lines else chunks.after(size):
+        while piece:
+            piece = piece[os.write(fd, piece) :]

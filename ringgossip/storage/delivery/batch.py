@@ -1,5 +1,7 @@
 """A batch of deliveries: each gets a staging lane, from which its files are moved into place."""
 
+import errno
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -20,7 +22,7 @@ from ringgossip.storage.delivery.rounds import Rounds
 from ringgossip.storage.delivery.staging import Lane, Staging
 from ringgossip.storage.delivery.swapping import back_up, swap_in
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import Signature, Steps, require_inodes
+from ringgossip.storage.files.disk import Signature, Steps, free_bytes, require_inodes
 from ringgossip.storage.store import MIN_FREE_BYTES
 
 
@@ -78,14 +80,22 @@ class Batch:
             self._staging.prepare()
             if not self._ledger.entries:
                 name_ledger(self._folder, self._data)
-            is_same_disk = self._folder.stat().st_dev == self._data.stat().st_dev
-            self.reserve = threshold(MIN_FREE_BYTES) if is_same_disk else 0
+            self.reserve = self._reserve()
         if order.path not in self._taken:
             if order.path not in self._ledger.entries:
                 is_essential = KINDS[order.source.record.kind].essential
                 require_inodes(self._folder, is_essential=is_essential, under_way=len(self._taken))
             self._taken[order.path] = self._staging.lane(len(self._taken))
         return self._taken[order.path]
+
+    def _reserve(self) -> int:
+        is_same_disk = self._folder.stat().st_dev == self._data.stat().st_dev
+        return threshold(MIN_FREE_BYTES) if is_same_disk else 0
+
+    def require_room(self, size: int) -> None:
+        """Raise `OSError` unless `size` more bytes fit. A full disk would leave half a line in the file."""
+        if size + self._reserve() > free_bytes(self._folder):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def label(self, file: Path | int, path: str, entry: Entry) -> None:
         """Label what is about to be the entry of `path`."""

@@ -7,9 +7,9 @@
 5. Reduce the entry to the new content.
 6. Place each new sidecar by steps 1, 2, 4 and 5.
 
-A longer version of the kind `files` is appended instead, after step 2. After a crash a delivery compares
-what is there with what should be, and does the rest. The deliveries of a batch take each step together, and
-share its syncs and its commit (`rounds.py`).
+A longer version of the kind `files` is appended instead, after step 2. So are JSON Lines that a program has
+open for writing. After a crash a delivery compares what is there with what should be, and does the rest. The
+deliveries of a batch take each step together, and share its syncs and its commit (`rounds.py`).
 """
 
 import os
@@ -92,7 +92,7 @@ class Delivery:
             self._list_files()
         self._adopt_unlabelled()
         found = self._ownership.inspect(self._path)
-        is_appended = self._append(found)
+        is_appended = self._append_lines(found) if self._record.is_jsonl else self._append_log(found)
         if is_appended:
             return True
         self._require_not_just_taken(found)
@@ -421,11 +421,38 @@ class Delivery:
 
     # --- appending --------------------------------------------------------------------------------
 
-    def _append(self, found: Found) -> bool:
+    def _append_log(self, found: Found) -> bool:
         """Extend our file in place to its author's longer version; return False if that is not possible."""
         chunks = self._order.source.chunks
-        if chunks is None or found.signature is None or not self._may_append(found, chunks):
+        return chunks is not None and self._may_append(found, chunks) and self._append(found, chunks)
+
+    def _append_lines(self, found: Found) -> bool:
+        """Like `_append_log`, for JSON Lines that have a writer, and so must not be replaced.
+
+        That may be a loader, which opens its files with "r+b" for `mmap`. If the program does write later, it
+        writes to the file that has the path, so its lines are not lost.
+        """
+        order, signature = self._order, found.signature
+        # An inbox's program may have read the file already. Sidecars can only change with a replacement.
+        if order.link or order.once or order.bundle:
             return False
+        if signature is None or signature.size >= self._record.size:
+            return False
+        if found.ours is None:
+            is_due = self._ownership.is_torn(self._path, signature)
+        else:
+            is_due = is_open_for_writing(self._folder / self._path)
+        if not is_due:
+            return False
+        self._batch.require_room(self._record.size - signature.size)
+        with suppress(FileNotFoundError), order.source.path.open("rb", buffering=0) as source:
+            if (chunks := Chunks.of_file(source.fileno(), self._record)) is not None:
+                is_continued = found.ours is None or chunks.begin_with(found.ours)
+                return is_continued and self._append(found, chunks)
+        raise SourceChanged(self._record, order.source.path)
+
+    def _append(self, found: Found, chunks: Chunks) -> bool:
+        assert found.signature is not None
         try:
             fd = os.open(self._folder / self._path, os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC)
         except PermissionError:
@@ -456,7 +483,7 @@ class Delivery:
         self._ledger.put(self._path, intent, durable=True)
         if Signature.of(os.fstat(fd)) != signature:
             raise Unsettled(RACED)
-        append(fd, chunks, signature.size)
+        append(fd, chunks, signature.size, is_lines=self._record.is_jsonl)
         set_mtime(fd, self._record.life.modified_ns)
         after = Entry.of(self._record)._replace(contents=(new,), run_due=self._order.run)
         self._batch.label(fd, self._path, after)
