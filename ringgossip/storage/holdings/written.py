@@ -6,13 +6,17 @@ name. It is *watched* there, also across restarts, until no program can write to
 
 Its new lines are passed on to its *heir*: the plain file that has taken the place of a symlink in a shared
 folder. Without one, they go to `rescued/lines/`. A crash may pass lines on twice, but never skips any.
+
+Of a file that the program has rewritten, only the lines that its version lacks are rescued. Finding them has
+to wait for the repair of the replica (`known_lines.py`). If none comes, all lines are rescued.
 """
 
 import os
 import shutil
 import stat
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from enum import Enum, auto
 from io import BufferedReader
 from pathlib import Path
 from secrets import token_hex
@@ -32,13 +36,24 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.disk import remove, sync_folder
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings.known_lines import KnownLines
 from ringgossip.storage.holdings.table import PlaceTable
 from ringgossip.storage.layout import Layout
 
 _TAIL_BYTES: Final = 4096
 _WRITE_BYTES: Final = 1 << 20
 _UNSEEN_WRITER_SECONDS: Final = 3600.0  # Where writers cannot be seen, a file must be idle this long.
+_REPAIR_SECONDS: Final = 600.0  # for which a rewritten file waits for its version, if another node has that
+_WRITER_SECONDS: Final = 60.0  # for which it waits for its writer: half a shuffle has some lines twice
 _MAX_NAME_CHARS: Final = 50  # At 4 bytes each, the whole name still fits into 255 bytes.
+
+
+class Patience(Enum):
+    """What a rewritten file may wait for, before its lines are rescued."""
+
+    NONE = auto()
+    WRITER = auto()
+    REPAIR = auto()  # and its writer
 
 
 class _Watched(msgspec.Struct):
@@ -67,6 +82,8 @@ class WrittenReplicas:
         self._lock = RLock()
         self._files: dict[ArtifactKey, dict[Path, _Watched]] = {}
         self._active_at: dict[Path, float] = {}
+        self._waiting_since: dict[Path, float] = {}  # the rewritten files that have yet to be compared
+        self._known: dict[Path, KnownLines] = {}  # of those that were, and may get more lines
         self._rescued = sorted(self._rescued_top.glob("*"))
         for link in sorted(self._top.glob("*.lines")):
             try:
@@ -86,6 +103,10 @@ class WrittenReplicas:
     def paths(self, key: ArtifactKey) -> list[Path]:
         """Return the watched files of an artifact. Never blocks."""
         return list(self._files.get(key, ()))
+
+    def is_waiting(self, key: ArtifactKey) -> bool:
+        """Return whether a rewritten file of an artifact has yet to be compared. Never blocks."""
+        return any(link in self._waiting_since for link in self.paths(key))
 
     def rescued(self) -> list[Path]:
         """Return the files with lines that reach no other node. Never raises."""
@@ -136,10 +157,14 @@ class WrittenReplicas:
                 if not source.readline().endswith(b"\n"):
                     continue
                 with staged.open("xb", buffering=0) as target:
-                    end = _copy_lines(source, 0, target, is_final=False)
+                    for lines in _read_lines(source, 0, is_final=False):
+                        _write(target, lines)
+                    sync_file(target.fileno())
+                    end = target.tell()
                 inode = staged.stat().st_ino
                 heir = put()
                 watched.done, watched.tail = end, _tail(source, end)
+                self._waiting_since.pop(link, None)
             self._name_heir(key, heir, inode)
             return
 
@@ -152,7 +177,9 @@ class WrittenReplicas:
                 watched.heir, watched.heir_inode = str(heir), inode
                 _save(link, watched)
 
-    def pass_on(self, key: ArtifactKey, *, awaits_heir: bool = False) -> None:
+    def pass_on(
+        self, key: ArtifactKey, patience: Patience = Patience.NONE, *, awaits_heir: bool = False
+    ) -> None:
         """Pass an artifact's new lines on, and let go of the files that can get no more.
 
         With `awaits_heir`, whole lines are left for `hand_over`. The calls of both must be sequential.
@@ -171,13 +198,58 @@ class WrittenReplicas:
                 if is_whole and awaits_heir:
                     continue
                 if is_whole or (line and is_final):
-                    with self._open_destination(watched) as target:
-                        watched.done = _copy_lines(source, start, target, is_final=is_final)
+                    if not start and not self._find_known_lines(link, watched, patience):
+                        continue
+                    watched.done = self._copy_new_lines(link, watched, source, start, is_final=is_final)
                     watched.tail = _tail(source, watched.done)
                     self._active_at[link] = monotonic()
                     _save(link, watched)
+            self._waiting_since.pop(link, None)
             if is_final:
                 self._release(link, watched)
+
+    def _find_known_lines(self, link: Path, watched: _Watched, patience: Patience) -> bool:
+        """Read the version that a rewritten file was; return False if the file has to wait for that."""
+        waited = monotonic() - self._waiting_since.setdefault(link, monotonic())
+        if patience is not Patience.NONE and waited < _WRITER_SECONDS and has_writer(link):
+            return False
+        known = self._lines_of_version(watched)
+        if known is None and patience is Patience.REPAIR and waited < _REPAIR_SECONDS:
+            return False
+        self._known[link] = known or KnownLines()
+        return True
+
+    def _lines_of_version(self, watched: _Watched) -> KnownLines | None:
+        """Return the lines that a watched file had; None unless a version of that size or more is intact.
+
+        If its author has begun the file again meanwhile, no line is known.
+        """
+        for place in self._table.versions(watched.key):
+            if place.own is not None or place.size < watched.size or not _is_intact(place):
+                continue
+            known = KnownLines()
+            with suppress(FileNotFoundError), place.path.open("rb") as version:
+                if _begins_with_version(version, watched):
+                    known.read(version, watched.size)
+                if _is_intact(place):  # The program may have rewritten this file too.
+                    return known
+        return None
+
+    def _copy_new_lines(
+        self, link: Path, watched: _Watched, source: BufferedReader, start: int, *, is_final: bool
+    ) -> int:
+        """Pass on the lines from `start` that the version lacks, durably; return the end of what was read."""
+        known = self._known.get(link) or KnownLines()
+        with ExitStack() as stack:
+            target = None  # It is opened for the first line, because an empty file would fail a drain.
+            for lines in _read_lines(source, start, is_final=is_final):
+                start += len(lines)
+                if lacking := known.lacking(lines):
+                    target = target or stack.enter_context(self._open_destination(watched))
+                    _write(target, lacking)
+            if target is not None:
+                sync_file(target.fileno())
+        return start
 
     def _is_replica(self, watched: _Watched) -> bool:
         """Return whether the file still has a name in `replicas/`, through which it can be opened."""
@@ -214,6 +286,8 @@ class WrittenReplicas:
             remove(link)
             remove(link.with_suffix(".json"))
             self._active_at.pop(link, None)
+            self._waiting_since.pop(link, None)
+            self._known.pop(link, None)
             del self._files[watched.key][link]
             if not self._files[watched.key]:
                 del self._files[watched.key]
@@ -222,6 +296,12 @@ class WrittenReplicas:
 def is_received_lines(record: Record, place: Place) -> bool:
     """Return whether a copy is JSON Lines to which a delivered symlink may have led."""
     return place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT) and record.is_jsonl
+
+
+def _is_intact(place: Place) -> bool:
+    with suppress(OSError):
+        return not place.unsure and place.is_unmodified(None)
+    return False
 
 
 def _link_or_copy(file: Path, link: Path) -> None:
@@ -271,19 +351,22 @@ def _can_append(heir: Path, inode: int) -> bool:
     return False
 
 
-def _copy_lines(source: BufferedReader, start: int, target: BinaryIO, *, is_final: bool) -> int:
-    """Append the lines from `start` on, durably; return their end. With `is_final`, an unfinished one too.
-
-    Each write has whole lines, because the program may be appending to the target as well.
-    """
+def _read_lines(source: BufferedReader, start: int, *, is_final: bool) -> Iterator[bytes]:
+    """Yield the lines from `start` on, many at a time. With `is_final`, an unfinished one too."""
     while True:
         source.seek(start)
-        data = source.read(_WRITE_BYTES) + source.readline()
-        data = data if is_final else data[: data.rfind(b"\n") + 1]
-        if not data:
-            sync_file(target.fileno())
-            return start
-        start += len(data)
-        data += b"" if data.endswith(b"\n") else b"\n"
-        while data:
-            data = data[target.write(data) :]
+        lines = source.read(_WRITE_BYTES) + source.readline()
+        if not is_final:
+            lines = lines[: lines.rfind(b"\n") + 1]
+        if not lines:
+            return
+        start += len(lines)
+        yield lines
+
+
+def _write(target: BinaryIO, lines: bytes) -> None:
+    """Append whole lines with one write, because the program may be appending to the target as well."""
+    if not lines.endswith(b"\n"):
+        lines += b"\n"
+    while lines:
+        lines = lines[target.write(lines) :]
