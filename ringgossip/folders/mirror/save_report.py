@@ -9,20 +9,15 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
 
-from ringgossip._base.text import command_for, names_text, quoted
+from ringgossip._base.text import command_for, names_text
 from ringgossip.config import ShareFolder
 from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.saves import Saves
+from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.problems import Problem, problem
 
 _MAX_NAMES: Final = 20
-
-
-def publish_command(share: ShareFolder, name: str) -> str:
-    """Return the command that sends a file of a shared folder as it is."""
-    path = str(share.folder.absolute() / name)
-    return quoted("ringgossip", "publish", share.kind, path, "--name", share.name_of(name))
 
 
 def guesses(share: ShareFolder, saves: Saves) -> Iterator[Problem]:

@@ -28,6 +28,7 @@ from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.folders.mirror.joint_steps import must_merge
 from ringgossip.folders.mirror.mirror import Mirror
+from ringgossip.folders.sharing.overruled import OverruledFiles, overruled
 from ringgossip.folders.sharing.renames import Renames
 from ringgossip.folders.sharing.settling import PublishedFile, Seen, Settling
 from ringgossip.problems import Problem, problem
@@ -46,6 +47,7 @@ class ShareRecords:
 
     def __init__(self, share: ShareFolder, core: PeerCore) -> None:
         self.mirror = Mirror(share, core=core, listed=self.listed)
+        self.overruled = OverruledFiles(share, core)
         self.undated: set[str] = set()  # files from the first scan whose times say nothing about their age
         self.node = core.name
         self._share = share
@@ -88,6 +90,11 @@ class ShareRecords:
         """Return whether the latest version of a name was published from a file of ours."""
         record = self.counting(name)
         return record is not None and record.origin == self._core.name and not is_rollback(record)
+
+    def is_leftover(self, name: str) -> bool:
+        """Return whether our version of a name was published as a leftover, which a `touch` confirms."""
+        record = self.listed(name)
+        return record is not None and record.stamp == LEFTOVER_STAMP
 
     def has_ended(self, name: str) -> bool:
         """Return whether a name was published, and no author lists it any more."""
@@ -379,6 +386,11 @@ class ShareRecords:
         if is_leftover or record.stamp == LEFTOVER_STAMP:
             self._leftovers[record.name] = file, record
 
+    def check_overruled(self, name: str, *, is_touched: bool = False) -> None:
+        """Have `status` warn if a published file does not count. A leftover has its own warning."""
+        if name not in self._leftovers:
+            self.overruled.check(name, is_touched=is_touched)
+
     def delivered(self, name: str) -> None:
         """Note that `deliver:` has put a file into the folder, so a job may resume from it."""
         if self._share.kind == "models" and (record := self.counting(name)) is not None:
@@ -409,9 +421,12 @@ class ShareRecords:
     def problems(self) -> list[Problem]:
         """Return a warning for each outdated file from startup that differs from the current version."""
         lines = []
+        rolled_back = []
         for file, record in self._unresolved_leftovers():
             current = self._query.latest(record.kind, record.name)
-            if current is not None and (current.root != record.root or record.stamp != LEFTOVER_STAMP):
+            if current == record and is_rollback(record) and not self._share.as_:
+                rolled_back.append(overruled(self._share, file, record))
+            elif current is not None and (current.root != record.root or record.stamp != LEFTOVER_STAMP):
                 # With `LEFTOVER_STAMP`, the record is of the leftover itself, so the roots show whether the
                 # file differs. With another stamp, it is a newer version that the file did not displace.
                 lines.append(
@@ -421,7 +436,7 @@ class ShareRecords:
         if len(lines) > _MAX_WARNINGS:
             lines[_MAX_WARNINGS:] = [f"{self._share.folder} has {len(lines) - _MAX_WARNINGS} more leftovers"]
         remedy = "`ringgossip wait` fetches the newer one; or `ringgossip publish` yours to make it count"
-        return [problem("leftover_file", line, remedy) for line in lines]
+        return rolled_back[:_MAX_WARNINGS] + [problem("leftover_file", line, remedy) for line in lines]
 
     def take_renamed(self, renames: Renames) -> Iterator[tuple[ArtifactKey, str]]:
         """Yield (old key, new name), once, for each renamed file whose old name can now be withdrawn.

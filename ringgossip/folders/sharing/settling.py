@@ -82,7 +82,9 @@ class Seen:
     left_at: float | None = None  # when its save was sent, if that was too large for one batch
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
-    overwritten_at: float = -math.inf  # the last scan that found another size or mtime than the one before
+    written_at: float = -math.inf  # the last scan that found another size or mtime than the one before
+    file_id: int | None = None  # see `Marks.file_id`
+    is_original: bool = False  # It is the very file that last had the bytes of our version.
     last_found: float = 0.0  # the time of the last scan that found it
     content: Target | None = None  # its name and hash when `done` was set, unless it was refused
     target: Target | None = None  # for a pointer: the version that it refers to
@@ -118,13 +120,22 @@ class Seen:
         return self.since > self.first_found and not is_same
 
     @property
-    def is_overwritten(self) -> bool:
-        """Whether a program has written it since its last publication, perhaps with the same bytes.
+    def is_written(self) -> bool:
+        """Whether a program has written or touched it since its last publication.
 
         A new ctime or inode number does not show that: `chown -R` changes the first, and a remount of some
         file systems the second.
         """
-        return self.overwritten_at > self.done_at and not self.preexisting
+        return self.written_at > self.done_at and not self.preexisting
+
+    @property
+    def is_overwritten(self) -> bool:
+        """Whether it is a save even if it has the bytes of our version.
+
+        A trainer goes back to its earlier model: it renames a copy into place, or copies it over another
+        trainer's delivered one. A `touch` of the file that was published must not have that effect.
+        """
+        return self.is_written and not self.is_original
 
     @property
     def is_in_doubt(self) -> bool:
@@ -163,6 +174,10 @@ class Marks:
     def modified(self, name: str, signature: Signature) -> int:
         """Return the mtime of a file, or of a folder's newest file."""
         return signature.mtime
+
+    def file_id(self, name: str, signature: Signature) -> int:
+        """Return a number that changes when a file, or any file of a folder, is replaced by a new one."""
+        return signature.inode
 
     def forget(self, name: str) -> None:
         """Drop the marks of a file that is gone."""
@@ -398,11 +413,15 @@ class Settling:
             if seen.done == seen.signature:
                 seen.changed_at = now
             if (signature.size, signature.mtime) != (seen.signature.size, seen.signature.mtime):
-                seen.overwritten_at = now
+                seen.written_at = now
             seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
             seen.signature = signature
             seen.since = now
             seen.scans = 0
+            seen.is_original &= seen.file_id == self.scanner.file_id(name, signature)
+            seen.file_id = None
+        if seen.file_id is None:
+            seen.file_id = self.scanner.file_id(name, signature)
         seen.last_found = now
         if seen.done != signature or seen.busy or seen.is_in_doubt:
             self._pending[name] = seen

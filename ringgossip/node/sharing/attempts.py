@@ -163,6 +163,7 @@ class Attempts:
         # The program may have begun its next save since the scan. The rest of this one then joins that.
         is_of_a_save = earlier is not None and not KINDS[share.kind].appends
         is_exact = reference or is_folder or is_of_a_save
+        is_leftover = self.records is not None and self.records.is_leftover(share.name_of(name))
         return Publication(
             share.kind,
             share.folder / name,
@@ -172,7 +173,8 @@ class Attempts:
             revive=self.settling.revives(name),
             inside=share.folder,
             preexisting=seen.preexisting,
-            is_overwritten=seen.is_overwritten,
+            is_written=seen.is_written,
+            is_overwritten=seen.is_overwritten or (seen.is_written and is_leftover),
             is_undated=seen.preexisting and self.records is not None and name in self.records.undated,
             follows_ns=None if self.records is None else self.records.follows_ns(name),
             versions=0 if reference is None else KEPT_VERSIONS,
@@ -278,6 +280,7 @@ class Attempts:
             self.settling.note_empty(name, started)
         seen.is_stump = isinstance(outcome, Stump)
         seen.is_cut = isinstance(outcome, ArtifactRefused) and not isinstance(outcome, Unfinished)
+        seen.is_original &= not (seen.is_cut or isinstance(outcome, OnlyACopy))
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
         try:
             if isinstance(outcome, Exception):
@@ -286,6 +289,10 @@ class Attempts:
             if self.records is not None:
                 self.records.published(name, published.record, published.leftover)
                 self.records.backdate(published.record, seen.changed_at)
+                is_touched = published.unchanged and seen.is_written
+                self.records.check_overruled(published.record.name, is_touched=is_touched)
+                is_same_inode = seen.signature.inode == signature.inode  # A scan may have found a later file.
+                seen.is_original = is_same_inode and prepared.root == published.record.root
             if self.sidecars is not None and prepared.root == published.record.root:
                 self.sidecars.published(name, signature, published.record)
             seen.done, seen.done_at, seen.had_name_conflict = signature, started, False

@@ -17,6 +17,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.config.loading import has_folder
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
+from ringgossip.events import ArtifactAnnounced, Event
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.folders import is_one_version
 from ringgossip.folders.sharing.records import ShareRecords
@@ -42,11 +43,19 @@ class SharedNames:
         self.records = ShareRecords(share, engine.core)
         self.mirror = self.records.mirror
         self.absences = self.mirror.absences
+        self._kind = share.kind
         self._engine = engine
         self._publisher = publisher
         self._survey_at = -math.inf
         self._merging: list[str] = []
         self._tight: list[Path] = []  # our folder, while the store keeps none of its files open
+
+    def hear(self, event: Event) -> None:
+        """Note a new version of our kind, which may be a rollback."""
+        if isinstance(event, ArtifactAnnounced):
+            kind, _, name = event.artifact.split("/", 2)
+            if kind == self._kind:
+                self.records.overruled.check(name)
 
     async def first_scan(
         self, settling: Settling, found: Mapping[str, Signature], now: float
@@ -75,6 +84,8 @@ class SharedNames:
         if share.mirrors_models and has_folder(self._engine.config.deliver, share.kind, folder):
             self.records.undated = await index.call(partial(undated, folder, found.keys() - sources.keys()))
         self.records.first_scan(settling, found, sources, done, now)
+        for name in done:
+            settling.seen[name].is_original = True
         self.absences.restore(_selected(share, (name for name in sources if name not in done)))
         return done
 

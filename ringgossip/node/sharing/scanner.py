@@ -203,6 +203,11 @@ class Scanner(Marks):
             return folder.modified
         return 0 if name.endswith("/") else signature.mtime
 
+    def file_id(self, name: str, signature: Signature) -> int:
+        if folder := self.folders.found.get(name):
+            return hash(frozenset(file.inode for file in folder.files.values()))
+        return signature.inode
+
     def forget(self, name: str) -> None:
         self._renamed.pop(name, None)
         self._replaced.pop(name, None)

@@ -82,6 +82,7 @@ class Shares:
         for share, folder in self._folders.items():
             names = self._names[share]
             found += [*folder.departures.problems(), *names.records.problems(), *names.mirror.problems()]
+            found += names.records.overruled.problems(folder.settling)
             if folder.attempts.copies is not None:
                 found += folder.attempts.copies.problems(folder.settling)
             found += () if folder.saves is None else guesses(share, folder.saves)
@@ -158,13 +159,20 @@ class Shares:
         """Publish all that programs have written; return the paths that are unpublished at `deadline`."""
         unpublished = await flush_all(self.folders(), deadline)
         written = self._deliveries.written_links
-        with (
-            trio.move_on_at(max(deadline, trio.current_time() + _MIN_CHECK_SECONDS)),
-            suppress(OperationFailed),
-        ):
+        check_by = max(deadline, trio.current_time() + _MIN_CHECK_SECONDS)
+        with trio.move_on_at(check_by), suppress(OperationFailed):
             if await written.flush():
                 unpublished = await flush_all(self.folders(), deadline)
         return unpublished + written.unpublished()
+
+    def rejected_copies(self) -> list[str]:
+        """Return the copies of withdrawn models and npz that a drain has left unpublished."""
+        return sorted(
+            str(share.folder / name)
+            for share, folder in self._folders.items()
+            if folder.attempts.copies is not None
+            for name in folder.attempts.copies.rejected & folder.settling.seen.keys()
+        )
 
     async def run(self) -> None:
         """Publish the finished files in the shared folders, until cancelled."""
@@ -201,6 +209,7 @@ class Shares:
     def _start(self, share: ShareFolder, nursery: trio.Nursery) -> None:
         engine, keep_running = self._engine, self._engine.faults.keep_running
         names = self._names[share] = SharedNames(share, engine, self._publisher)
+        engine.events.subscribe(names.hear)
         scanners, readers, tiny = engine.pools.for_folder(
             0 if share.mirror and not KINDS[share.kind].has_games else FIRST_PASSES
         )

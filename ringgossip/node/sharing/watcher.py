@@ -25,8 +25,8 @@ from ringgossip.content.record import Record
 from ringgossip.events import Event
 from ringgossip.folders.mirror.cut_shards import cut_shards
 from ringgossip.folders.mirror.save import Batch
-from ringgossip.folders.mirror.save_report import publish_command
 from ringgossip.folders.mirror.saves import Saves
+from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.folders.sharing.folders import (
     NOT_ONE_CHECKPOINT,
@@ -480,6 +480,8 @@ class SharedFolder:
             await self._names.first_scan_of_games(self.settling, found, now)
         elif self._names is not None:
             done = await self._names.first_scan(self.settling, found, now)
+            for name in done:
+                self._names.records.check_overruled(name)
             if self._sidecars is not None:
                 self._sidecars.unchanged(done)
         if self._copies is not None:

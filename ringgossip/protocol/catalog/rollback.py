@@ -25,8 +25,8 @@ def rollback_draft(
     metadata.pop(ROLLBACK_OVER, None)
     metadata[ROLLBACK_OF] = f"{target.origin}@{target.sequence}"
     if own is not None:
-        replaced = own.metadata.get(ROLLBACK_OVER) if is_rollback(own) else _prefix(own.root)
-        metadata |= {} if replaced is None else {ROLLBACK_OVER: replaced}
+        replaced = saved_root(own)
+        metadata |= {ROLLBACK_OVER: replaced} if replaced else {}
     # Keep the current retention settings: with the defaults, holders would delete the older versions that the
     # next rollback needs.
     terms = current.life
@@ -51,6 +51,12 @@ def source_of(record: Record) -> ArtifactKey | None:
     return record.key._replace(origin=origin) if origin else None
 
 
+def source_sequence(rollback: Record) -> int:
+    """Return the sequence of the version that a rollback took its content from; 0 if it names none."""
+    digits = str(rollback.metadata.get(ROLLBACK_OF)).rpartition("@")[2]
+    return int(digits) if digits.isdecimal() else 0
+
+
 def is_rollback(record: Record) -> bool:
     """Return whether a rollback made this version."""
     return source_of(record) is not None
@@ -59,6 +65,13 @@ def is_rollback(record: Record) -> bool:
 def was_rolled_back(known: Record, root: bytes) -> bool:
     """Return whether `known` rolled back this content, which a scan therefore must not publish again."""
     return is_rollback(known) and known.metadata.get(ROLLBACK_OVER) == _prefix(root)
+
+
+def saved_root(own: Record) -> str:
+    """Return the start of the hash, in hex, of the author's last published file; empty if it had none."""
+    if is_rollback(own):
+        return str(own.metadata.get(ROLLBACK_OVER, ""))
+    return _prefix(own.root)
 
 
 def _prefix(root: bytes) -> str:

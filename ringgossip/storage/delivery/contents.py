@@ -132,7 +132,10 @@ def _has_files(top: Path, listing: Listing, content: Content) -> bool:
 
 
 def _hashes_to(file: AnyFile, content: Content, copy: int | None = None, start: int = 0) -> bool:
-    """Return whether `file` has this content at `start`, and write what is hashed to `copy`."""
+    """Return whether `file` has this content at `start`, and write what is hashed to `copy`.
+
+    `content.root` may be only the start of a hash, which is all that a rollback states of the rejected file.
+    """
     writing = Lock()  # Concurrent writes to one file spin in the kernel. Other threads hash meanwhile.
 
     def read(view: memoryview, offset: int) -> int:
@@ -147,7 +150,8 @@ def _hashes_to(file: AnyFile, content: Content, copy: int | None = None, start: 
         return count
 
     hashes = hash_file(read, content.size, content.chunk_size)
-    return Manifest(content.size, content.chunk_size, hashes).root.hex() == content.root
+    root = Manifest(content.size, content.chunk_size, hashes).root.hex()
+    return bool(content.root) and root.startswith(content.root)
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from ringgossip.content.order import is_older
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, Files
+from ringgossip.protocol.catalog.rollback import is_rollback, saved_root
 from ringgossip.storage.delivery.contents import has_content, is_partly_deleted, signature_at
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, Unsettled
@@ -250,7 +251,16 @@ class Ownership:
         still_there = (version for version in known if not self.was_replaced(path, version))
         if any(self.has(path, signature, Content.of(version)) for version in still_there):
             return order.settle
+        if order.published is not None and self._is_rolled_back(path, signature, order.published):
+            return order.settle  # No scan is going to publish it again.
         return order.settle + order.grace
+
+    def _is_rolled_back(self, path: str, signature: Signature, ours: Record) -> bool:
+        """Return whether a user's file is the save that our newest version has rolled back."""
+        if not is_rollback(ours):
+            return False
+        rejected = Content(saved_root(ours), signature.size, ours.chunk_size, ours.is_folder)
+        return self.has(path, signature, rejected)
 
     def was_replaced(self, path: str, version: Record) -> bool:
         """Return whether `path` has had a later version than this one.
