@@ -177,6 +177,28 @@ async def test_copy_does_not_bring_a_withdrawn_model_back(start, a, b):
     assert listed(b) == [] and "original_withdrawn" in problems(b)
 
 
+@pytest.mark.parametrize("end", ["withdrawn", "saved again", "expired"])
+def test_drain_publishes_no_copy_of_a_withdrawn_model(end, tmp_path):
+    retention = [MODELS | {"seconds": 200}] if end == "expired" else []
+
+    @on(a=WRITER | {"retention": retention}, b={"share": [DEDUPE]}, p=READER)
+    async def story(start, a, b, p):
+        await find_at_start(start, a)
+        await find_at_start(start, b)
+        assert "original_withdrawn" not in problems(b)
+        if end != "expired":
+            await a.peer.withdraw(f"models/a/{NAME}")
+        if end == "saved again":
+            await promote(a, p)
+        await trio.sleep(300)
+        assert NAME in problems(b)["original_withdrawn"]
+        result = await b.peer.drain(30)
+        assert result.complete and (f"b/{NAME}" in listed(p)) == (end == "expired")
+        assert (str(path_of(b)) in result.not_covered) == (end != "expired")
+
+    story(tmp_path)
+
+
 @on(a=TRAINER, b=TRAINER, p=READER)
 async def test_copy_is_published_once_its_author_is_retired(start, a, b, p):
     await find_at_start(start, a, b)
@@ -296,6 +318,7 @@ async def test_only_other_content_is_reported_as_a_change_of_author(start, a, b,
 # --- going back to a model of one's own -----------------------------------------------------------
 
 MIRROR = {"share": [MODELS | {"mirror": True}], "deliver": [MODELS], "copies": 1}
+ONLY_MIRROR = {"share": MIRROR["share"], "copies": 1}
 
 
 def copy_back(machine, content, modified_ns, name=NAME):
@@ -316,9 +339,10 @@ def test_trainer_that_copies_its_earlier_model_back_makes_it_count(settings, pau
         time.sleep(0.03)  # until a new file has another time
         await promote(b, *readers)
         await trio.sleep(pause)
-        if "deliver" not in settings:  # Its file is still the good one, so only the time shows the write.
-            modified_ns = time.time_ns()
-        copy_back(a, good, modified_ns)
+        if "deliver" in settings:
+            copy_back(a, good, modified_ns)
+        else:  # Its file is still the good one, so only a new file is a save.
+            write(a, good)
         await trio.sleep(300)
         assert has(a, good) and all(has(reader, good) for reader in readers)
 
@@ -347,15 +371,67 @@ def test_delivery_does_not_overwrite_an_earlier_model_before_it_is_published_aga
     story(tmp_path)
 
 
-@on(a=MIRROR, b=MIRROR, p=READER)
-async def test_unchanged_file_of_a_save_replaces_that_of_another_trainer_together_with_it(start, a, b, p):
-    for trainer, config in (a, b"small"), (b, b"large"), (a, b"small"):
+@pytest.mark.parametrize("settings", [MIRROR, ONLY_MIRROR], ids=["new file", "in place"])
+def test_unchanged_file_of_a_save_replaces_that_of_another_trainer_together_with_it(settings, tmp_path):
+    @on(a=settings, b=settings, p=READER)
+    async def story(start, a, b, p):
+        for trainer, config in (a, b"small"), (b, b"large"), (a, b"small"):
+            time.sleep(0.03)  # until a new file has another time
+            if settings is ONLY_MIRROR and path_of(trainer, "config.txt").exists():
+                path_of(trainer, "config.txt").write_bytes(config)
+            else:
+                write(trainer, config, "config.txt")
+            await promote(trainer, p)
+            assert has(p, config, "config.txt")
+            await trio.sleep(30)
+        assert "config.txt" in partners_of(query(a).latest("models", NAME))
+
+    story(tmp_path)
+
+
+def advice(machine):
+    found = machine.peer.status()["problems"]
+    return [f"{row['text']}; {row['remedy']}" for row in found if row["code"] == "leftover_file"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "name", "restarts"),
+    [(WRITER, NAME, False), (ONLY_MIRROR, NAME, True), (ONLY_MIRROR, "checkpoint-5/weights.bin", False)],
+    ids=["share", "mirror", "folder"],
+)
+def test_same_bytes_in_the_same_file_take_no_name_back_and_a_new_file_does(
+    settings, name, restarts, tmp_path
+):
+    @on(a=settings, b=settings, p=READER)
+    async def story(start, a, b, p):
+        await trio.sleep(5)
+        old = await promote(a, p, name=name)
         time.sleep(0.03)  # until a new file has another time
-        write(trainer, config, "config.txt")
-        await promote(trainer, p)
-        assert has(p, config, "config.txt")
+        later = await promote(b, p, name=name)
+        if restarts:
+            await a.stop(cleanly=True)
+            await start(a)
         await trio.sleep(30)
-    assert "config.txt" in partners_of(query(a).latest("models", NAME))
+        assert not advice(a)
+        for change in Path.touch, lambda path: path.write_bytes(old):
+            time.sleep(0.03)
+            change(path_of(a, name))
+            await trio.sleep(60)
+            assert has(p, later, name) and "ringgossip publish models" in advice(a)[0]
+        write(a, old, name)
+        await until_async(lambda: has(p, old, name))
+        assert not advice(a)
+
+    story(tmp_path)
+
+
+@on(a=WRITER, b=WRITER, p=READER)
+async def test_touch_confirms_a_leftover(start, a, b, p):
+    await promote(b, p)
+    await find_at_start(start, a)
+    assert advice(a) and not has(p, OLD)
+    path_of(a).touch()
+    await until_async(lambda: has(p, OLD))
 
 
 @on(a=WRITER, b=WRITER, p=READER)
@@ -378,3 +454,36 @@ async def test_model_that_another_node_has_rolled_back_does_not_return_by_a_touc
     path_of(a).touch()
     await trio.sleep(60)
     assert has(p, good)
+
+
+# --- the trainer's own file after a rollback ------------------------------------------------------
+
+
+@pytest.mark.parametrize("node", "ap")
+def test_status_names_the_file_that_a_rollback_has_left_until_it_is_replaced(node, tmp_path):
+    @on(a=WRITER, b=WRITER, p=READER)
+    async def story(start, a, b, p):
+        await promote(b, p)
+        good, bad = [await promote(a, p) for _ in range(2)]
+        await {"a": a, "p": p}[node].peer.rollback("models", NAME, to=2, origin="a")
+        for _ in range(2):
+            await trio.sleep(30)
+            [line] = advice(a)
+            assert has(a, bad) and "rollback" in line and f"ringgossip wait models {NAME}" in line
+            assert not advice(b)
+            await a.stop(cleanly=True)
+            await start(a)
+        write(a, good)
+        await trio.sleep(30)
+        assert not advice(a) and has(p, good)
+
+    story(tmp_path)
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_rolled_back_file_gets_no_time_to_be_published_and_becomes_a_backup(start, a, b):
+    await trio.sleep(5)
+    good, bad = [await promote(a, b) for _ in range(2)]
+    await a.peer.rollback("models", NAME, to=1)
+    await trio.sleep(15)
+    assert has(a, good) and backups(a) == [bad] and not advice(a)

@@ -110,6 +110,30 @@ async def test_drain_publishes_only_the_copies_that_would_be_lost(start, a, b, c
     assert listed(c) == ["a/safe.jsonl", "b/ended.jsonl"]
 
 
+@pytest.mark.parametrize("sequel", ["expiry", "same author", "other author"])
+def test_status_names_a_copy_whose_version_has_ended(sequel, tmp_path):
+    retention = [{"kind": "games", "seconds": 200}] if sequel == "expiry" else []
+
+    @on(a=PLAYER | {"retention": retention}, b=TRAINER, c=PLAYER)
+    async def story(start, a, b, c):
+        await copied(a, b)
+        play(a, "job.db", 3)
+        await trio.sleep(30)
+        await b.stop(cleanly=True)  # Its catalog forgets the version that the copy equals.
+        await start(b)
+        await trio.sleep(30)
+        assert "original_withdrawn" not in problems(b)
+        if sequel != "expiry":
+            await a.peer.withdraw("games/a/job.db")
+            for path in a.work.glob("games/job.db*"):
+                path.unlink()
+            play(a if sequel == "same author" else c, "job.db", 7)
+        await trio.sleep(300)
+        assert "b/job.db" not in listed(b) and "job.db" in problems(b)["original_withdrawn"]
+
+    story(tmp_path)
+
+
 async def copied_but_unsent(author, holder, name="job.db"):
     """The author announces its version, and sends no chunk of it until it restarts."""
     author.peer._engine.core.machines.serving.receive = lambda *_: []

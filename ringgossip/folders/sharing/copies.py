@@ -12,6 +12,7 @@ sixteen times. So a file that we do not list, and that equals another author's v
 | the user publishes it | is ours |
 | that version is lost | is judged again after `repair_after_seconds` |
 | this machine is drained, and too few others pledge to keep those games | is published |
+| that version has ended, and no author lists an equal one | stays a copy, and `status` names it |
 
 Programs load a model or npz by its name, and a save of one says which version is to count. So `NamedCopies`
 has narrower rules for those kinds.
@@ -48,6 +49,13 @@ class Copy(NamedTuple):
 
     state: bytes  # the file's packed signature when it had this content; empty if that proves nothing
     root: bytes
+    # The version that it was equal to. The catalog forgets which content a superseded version had.
+    original: ArtifactKey
+    sequence: int
+
+    @classmethod
+    def of(cls, state: bytes, original: Record) -> "Copy":
+        return cls(state, original.root, original.key, original.sequence)
 
 
 class Copies:
@@ -129,14 +137,24 @@ class Copies:
         return all(selects(filters, version.name) for filters in readers if selects(filters, name))
 
     def is_orphan(self, name: str) -> bool:
-        """Return whether a copy's original was withdrawn or retired, and no author lists it or its name."""
-        query, copy = self._query, self.remembered[name]
-        equal = self.equal_to(name, copy.root)
-        if any(not query.is_unlisted(record.key) for record in equal) or query.latest(self._kind, name):
-            return False
-        # A rename withdraws the old name too, but its games live on under the new one.
-        ends = (record for record in (*equal, *query.named(self._kind, name)) if not record.life.renamed)
-        return any(query.unlisted(record) in (Unlisted.WITHDRAWN, Unlisted.RETIRED) for record in ends)
+        """Return whether every known version that equals a copy has ended, also if its name is used again."""
+        copy = self.remembered[name]
+        equal = [(version.key, version.sequence) for version in self.equal_to(name, copy.root)]
+        has_ended = False
+        for key, sequence in (copy.original, copy.sequence), *equal:
+            if (newest := self._query.record(key)) is None:
+                continue
+            if sequence <= newest.life.since:
+                has_ended = True
+            elif not self._query.unlisted(newest):
+                return False
+            elif not newest.life.renamed:  # The games of a renamed file live on under its new name.
+                has_ended = True
+        return has_ended
+
+    def is_rejected(self, versions: Iterable[Record]) -> bool:
+        """Return whether a drain must not publish a copy of these versions. It always publishes games."""
+        return False
 
     def to_rely_on(self, versions: Iterable[Record]) -> Record | None:
         """Return one of these equal versions whose games readers get, for a drain to confirm."""
@@ -188,7 +206,7 @@ class NamedCopies(Copies):
 
     - Only a file that the first scan has found can be a copy, and only of a version with its name.
     - A version that its author has withdrawn or let expire counts too. Otherwise each trainer that starts
-      would bring a rejected model back.
+      would bring a rejected model back. Nor does a drain publish the copy of a withdrawn one.
     - A retired author's version is treated as lost, so that the cluster keeps a model of that name.
     """
 
@@ -219,6 +237,10 @@ class NamedCopies(Copies):
     def is_lost(self, versions: Iterable[Record]) -> bool:
         return not any(self._carried_by(version) or self._was_ended(version) for version in versions)
 
+    def is_rejected(self, versions: Iterable[Record]) -> bool:
+        ends = {self._end_of(version) for version in versions}
+        return Unlisted.WITHDRAWN in ends and Unlisted.NO not in ends
+
     def _may_return(self, name: str) -> bool:
         equal = self.equal_to(name, self.remembered[name].root)
         return not equal or not all(map(self._is_retired, equal))
@@ -227,10 +249,14 @@ class NamedCopies(Copies):
         return self._query.unlisted(version) is Unlisted.RETIRED
 
     def _was_ended(self, version: Record) -> bool:
+        return self._end_of(version) in (Unlisted.WITHDRAWN, Unlisted.EXPIRED)
+
+    def _end_of(self, version: Record) -> Unlisted:
+        """Return why a version is not listed. If its name was used again since, that counts as withdrawn."""
         newest = self._query.record(version.key) or version
         if why := self._query.unlisted(newest):
-            return why in (Unlisted.WITHDRAWN, Unlisted.EXPIRED)
-        return version.sequence <= newest.life.since
+            return why
+        return Unlisted.WITHDRAWN if version.sequence <= newest.life.since else Unlisted.NO
 
 
 def _has_games(later: Record, version: Record) -> bool:

@@ -20,7 +20,7 @@ from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.events import Event, NodeRetired
-from ringgossip.folders.mirror.save_report import publish_command
+from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.copies import Copies, Copy, NamedCopies
 from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.folders.sharing.turns import Turn
@@ -59,6 +59,7 @@ class SharedCopies:
         self._has_turn = False
         self._orphans: Survey[list[str]] = Survey()
         self._unconfirmed: set[str] = set()  # A drain has these published, although they have an original.
+        self.rejected: set[str] = set()  # the copies of withdrawn models that a drain has left unpublished
         self._is_loaded = trio.Event()
         self._may_be_retired = not self._has_games  # whether the originals have to be checked for that
         if not self._has_games:
@@ -84,7 +85,7 @@ class SharedCopies:
         )
         found = []
         if orphans:
-            text = f"{self._first_of(orphans)} is not published: it is a copy of a withdrawn version"
+            text = f"{self._first_of(orphans)} is not published: it is a copy of a version that has ended"
             remedy = f"if others still need it, run `{publish_command(self._share, orphans[0])}`"
             found.append(problem("original_withdrawn", text, remedy))
         if lost := [name for name in copies.lost if name in copies.remembered]:
@@ -183,8 +184,13 @@ class SharedCopies:
         """Judge a file that was read in this state; return True if it is now remembered as a copy."""
         name, copies = prepared.name, self._copies
         before, original = copies.known(name), copies.original_of(name, prepared.root)
-        is_same_copy = before is not None and before.root == prepared.root
-        if copies.is_ours(name) or name in self._unconfirmed or (original is None and not is_same_copy):
+        if copies.is_ours(name) or name in self._unconfirmed:
+            return False
+        if original is not None:
+            copy = Copy.of(state, original)
+        elif before is not None and before.root == prepared.root:
+            copy = before._replace(state=state)
+        else:
             return False
         if original is not None and not copies.remembered:
             log.info(
@@ -192,7 +198,7 @@ class SharedCopies:
                 self._path(name),
                 original.key.text,
             )
-        copies.remembered[name] = Copy(state, prepared.root)
+        copies.remembered[name] = copy
         self._store(partial(self._rows.put, self._path(name), state, original))
         return True
 
@@ -223,6 +229,7 @@ class SharedCopies:
         self._forget_copy(name)
 
     def _forget_copy(self, name: str) -> None:
+        self.rejected.discard(name)
         if self._copies.remembered.pop(name, None):
             self._store(partial(self._rows.forget, self._path(name)))
 
@@ -261,7 +268,8 @@ class SharedCopies:
     async def confirm(self, settling: Settling, names: Iterable[str], scan: Callable[[], None]) -> list[str]:
         """If this machine will not return, have the drain confirm the copies among these files.
 
-        Returns those whose games might go with the machine. They are published.
+        Returns those whose games might go with the machine. They are published. A copy of a withdrawn model
+        is only added to `rejected`: publishing it would put that model back on every reader.
         """
         query, unconfirmed = self._query, []
         if not (query.is_drained() and query.is_draining()):
@@ -277,7 +285,10 @@ class SharedCopies:
         for number, (name, versions) in enumerate((await self._equal_versions(names)).items(), 1):
             if number % _BATCH == 0:
                 await trio.lowlevel.checkpoint()
-            if (original := self._copies.to_rely_on(versions)) is None:
+            self.rejected.discard(name)
+            if self._copies.is_rejected(versions):
+                self.rejected.add(name)
+            elif (original := self._copies.to_rely_on(versions)) is None:
                 publish(name)
             else:
                 announced.append((name, original))

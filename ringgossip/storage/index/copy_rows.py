@@ -36,9 +36,12 @@ class CopyRows:
     def below(self, folder: Path) -> dict[str, Copy]:
         """Return the copies in a folder, by their relative paths."""
         top = os.fsencode(f"{folder}/")
-        query = "SELECT path, state, root FROM copies WHERE path > ? AND path < ?"
+        query = "SELECT path, state, record FROM copies WHERE path > ? AND path < ?"
         rows = self._index.read(lambda database: database.execute(query, (top, top + b"\xff")).fetchall())
-        return {os.fsdecode(path[len(top) :]): Copy(state, root) for path, state, root in rows}
+        return {
+            os.fsdecode(path[len(top) :]): Copy.of(state, unpack_record(record))
+            for path, state, record in rows
+        }
 
     def original(self, path: str, state: bytes | None = None) -> Record | None:
         """Return the version that a file was equal to; with `state`, only if it had that state then."""
