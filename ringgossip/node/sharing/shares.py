@@ -161,7 +161,7 @@ class Shares:
         written = self._deliveries.written_links
         check_by = max(deadline, trio.current_time() + _MIN_CHECK_SECONDS)
         with trio.move_on_at(check_by), suppress(OperationFailed):
-            if await written.flush():
+            if await written.flush(check_by):
                 unpublished = await flush_all(self.folders(), deadline)
         return unpublished + written.unpublished()
 

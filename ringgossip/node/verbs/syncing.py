@@ -175,6 +175,7 @@ class SyncVerbs:
             report, below=(*(Short(name, 0, 0, 1, None, 0.0) for name in unknown), *report.below)
         )
         not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in unknown)]
+        not_covered += self._shares.rejected_copies()
         return drain_result(report, unpublished + dropped + changed, not_covered)
 
     async def _finish_rotations(self) -> None:
