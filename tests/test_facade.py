@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import pickle
 import sqlite3
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -18,12 +19,13 @@ from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.embedded.loops import in_thread, sleep
-from ringgossip.errors import UsageError
+from ringgossip.errors import PeerGone, TimedOut, UsageError
 from ringgossip.facade import (
     AutoSyncConfig,
     AutoSyncDaemon,
     DaemonStatus,
     DataType,
+    SyncCoordinator,
     SyncFacade,
     SyncRequest,
     SyncRouter,
@@ -34,6 +36,7 @@ from ringgossip.facade import (
     subscribe,
     sync,
 )
+from ringgossip.facade.errors import builtin_errors
 from ringgossip.facade.shapes import Nodes
 
 Run = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
@@ -343,3 +346,75 @@ def test_subscription_outlives_its_loop_and_the_peer(tmp_path: Path, monkeypatch
             finally:
                 peer.kill()
     until(lambda: "ringgossip events" not in [thread.name for thread in threading.enumerate()])
+
+
+@pytest.mark.slow
+def test_priority_sync_without_a_source_leaves_out_what_the_node_does_not_want(
+    pair: Pair, tmp_path: Path
+) -> None:
+    one, two = pair
+    (tmp_path / "unwanted.bin").write_bytes(b"weights")
+    one.client.publish("models", tmp_path / "unwanted.bin", board_type="square19", num_players=3)
+    until(lambda: two.client.artifacts("models", name="unwanted.bin"))
+    selection: dict[str, Any] = {"config_key": "square19_3p", "data_type": "models"}
+
+    response = asyncio.run(SyncFacade(two.data).trigger_priority_sync("training", **selection))
+    assert response.success and response.details["items"] == []
+    assert two.client.trigger_priority_sync(**selection).details["counts"] == {"moved": 1}
+
+
+@pytest.mark.slow
+def test_priority_sync_falls_back_to_the_verb_of_an_older_peer(
+    pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, _ = pair
+    (tmp_path / "older.bin").write_bytes(b"weights")
+    one.client.publish("models", tmp_path / "older.bin", board_type="square19", num_players=4)
+    facade = SyncFacade(one.data)
+    converse = facade._local._converse
+
+    async def with_unknown_name(call: Any) -> Any:
+        return await converse(call._replace(name=call.name.replace("hurry", "unknown")))
+
+    monkeypatch.setattr(facade._local, "_converse", with_unknown_name)
+    response = asyncio.run(facade.trigger_priority_sync(config_key="square19_4p", data_type="models"))
+    assert response.details["counts"] == {"already_present": 1}
+
+
+CALLS_THAT_NEED_A_PEER: dict[str, Callable[[Path], Any]] = {
+    "sync": lambda data: asyncio.run(SyncFacade(data).sync("models")),
+    "priority": lambda data: asyncio.run(SyncFacade(data).trigger_priority_sync()),
+    "start": lambda data: asyncio.run(AutoSyncDaemon(data=data).start()),
+    "sync_now": lambda data: asyncio.run(AutoSyncDaemon(data=data).sync_now("models")),
+    "trigger_sync": lambda data: AutoSyncDaemon(data=data).trigger_sync(),
+    "sync_file": lambda data: asyncio.run(AutoSyncDaemon(data=data).sync_file("a.db")),
+    "sync_games": lambda data: asyncio.run(SyncCoordinator(SyncFacade(data)).sync_games()),
+    "sync_training_data": lambda data: asyncio.run(SyncCoordinator(SyncFacade(data)).sync_training_data()),
+    "full_cluster_sync": lambda data: asyncio.run(SyncCoordinator(SyncFacade(data)).full_cluster_sync()),
+    "should_sync_to_node": lambda data: SyncRouter(SyncFacade(data)).should_sync_to_node("a", "games"),
+    "select_targets": lambda data: asyncio.run(SyncRouter(SyncFacade(data)).select_targets()),
+    "training_nodes": lambda data: SyncRouter(SyncFacade(data)).update_training_active_nodes(["a"]),
+}
+
+
+@pytest.mark.parametrize("name", CALLS_THAT_NEED_A_PEER)
+def test_stopped_peer_raises_a_connection_error(name: str, tmp_path: Path) -> None:
+    with pytest.raises(ConnectionError, match="no peer") as raised:
+        CALLS_THAT_NEED_A_PEER[name](tmp_path)
+    assert isinstance(raised.value, PeerGone)
+
+
+@pytest.mark.parametrize(
+    ("ours", "builtin"), [(PeerGone, ConnectionError), (TimedOut, TimeoutError), (UsageError, ValueError)]
+)
+def test_error_gains_builtin_bases_and_can_be_pickled(ours: Any, builtin: type[Exception]) -> None:
+    @builtin_errors
+    def fail() -> None:
+        raise ours.because("why", "what to do")
+
+    with pytest.raises(RuntimeError) as raised:
+        fail()
+    for error in raised.value, pickle.loads(pickle.dumps(raised.value)):
+        assert isinstance(error, builtin) and isinstance(error, ours)
+        assert (str(error), error.remedy) == ("why: what to do", "what to do")
+    assert not issubclass(ours, OSError | RuntimeError)

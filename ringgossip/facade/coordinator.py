@@ -11,6 +11,7 @@ from typing import Any, Final
 from ringgossip._base.compat import StrEnum
 from ringgossip.embedded.loops import in_thread
 from ringgossip.errors import OperationFailed, PeerGone, TimedOut, UsageError
+from ringgossip.facade.errors import builtin_errors
 from ringgossip.facade.shapes import DaemonStatus, HealthCheckResult, SyncBackend
 from ringgossip.facade.syncing import SyncFacade
 from ringgossip.results import Artifact
@@ -78,6 +79,7 @@ class SyncCoordinator:
     def _facade(self) -> SyncFacade:
         return self._given or SyncFacade.get_instance()
 
+    @builtin_errors
     async def sync_games(
         self, sources: Iterable[str] | None = None, board_types: Iterable[str] | None = None
     ) -> SyncStats:
@@ -104,6 +106,7 @@ class SyncCoordinator:
             stats.errors.append(str(error))
         return self._finish(stats, began)
 
+    @builtin_errors
     async def sync_models(
         self, model_ids: Iterable[str] | None = None, sources: Iterable[str] | None = None
     ) -> SyncStats:
@@ -117,6 +120,7 @@ class SyncCoordinator:
         names = (model.name for model in listed if not ids or any(part in model.name for part in ids))
         return await self._fetch(stats, "models", names, listed, are_named=bool(ids))
 
+    @builtin_errors
     async def sync_training_data(
         self, sources: Iterable[str] | None = None, max_age_hours: float = 168
     ) -> SyncStats:
@@ -151,6 +155,7 @@ class SyncCoordinator:
             total.duration_seconds += stats.duration_seconds
         return total
 
+    @builtin_errors
     def get_status(self) -> dict[str, Any]:
         """Return the local peer's state, and the Unix time of each category's last sync without errors."""
         status = self._facade._local.status()

@@ -11,6 +11,7 @@ from typing import Any
 
 from ringgossip.embedded.loops import in_thread, sleep
 from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.facade.errors import builtin_errors
 from ringgossip.facade.shapes import DaemonStatus, HealthCheckResult, SyncResponse, SyncStrategy, games_in
 from ringgossip.facade.syncing import SyncFacade
 from ringgossip.results import Receipt
@@ -26,6 +27,7 @@ _PEER_KEYS = (
 _GAMES = (".db", ".sqlite", ".sqlite3", ".jsonl", ".ndjson")
 _KINDS_BY_SUFFIX = {**dict.fromkeys(_GAMES, "games"), ".npz": "npz"}
 _PUBLISH_POLL = 0.05
+_CALLER = 3  # the stack level of the caller of a method that has `builtin_errors`
 
 
 class AutoSyncConfig:
@@ -112,6 +114,7 @@ class AutoSyncDaemon:
 
     # --- starting and stopping --------------------------------------------------------------------
 
+    @builtin_errors
     async def start(self) -> None:
         """Connect to the local peer, or start one. Raises `UsageError` or `OperationFailed`."""
         if not self.config.enabled:
@@ -122,7 +125,7 @@ class AutoSyncDaemon:
                 warnings.warn(
                     f"the peer that runs here has {key} {actual[key]}, and keeps it: for {wanted} write "
                     f"`{key}: {wanted}` in its configuration and send it SIGHUP",
-                    stacklevel=2,
+                    stacklevel=_CALLER,
                 )
         applied = (*_PEER_KEYS, "enabled", "file") if self._local.is_ours else (*actual, "enabled", "file")
         if ignored := [
@@ -130,7 +133,7 @@ class AutoSyncDaemon:
         ]:
             warnings.warn(
                 f"AutoSyncConfig has no effect on {', '.join(ignored)}: use the peer's configuration file",
-                stacklevel=2,
+                stacklevel=_CALLER,
             )
         self._running, self._stopped = True, False
 
@@ -145,6 +148,7 @@ class AutoSyncDaemon:
         return _Flag(self._running)
 
     @property
+    @builtin_errors
     def is_ephemeral(self) -> bool:
         """Whether the local peer runs and distributes games by the strategy `ephemeral`."""
         status = self._local.status()
@@ -156,12 +160,14 @@ class AutoSyncDaemon:
         """Replicate `data_type` to every eligible node now."""
         return await self._facade.sync(data_type)
 
+    @builtin_errors
     def trigger_sync(self) -> _Done:
         """Make the peer catch up with the cluster now, without waiting for the transfers. May be awaited."""
         peer = self._local.get()
         peer.notify("NODE_RECOVERED", node_id=peer.name)
         return _Done()
 
+    @builtin_errors
     async def sync_file(self, path: str | os.PathLike[str]) -> bool:
         """Publish a file; return whether another node holds it within a minute.
 
@@ -197,12 +203,14 @@ class AutoSyncDaemon:
 
     # --- monitoring: none of these starts a peer --------------------------------------------------
 
+    @builtin_errors
     def health_check(self) -> HealthCheckResult:
         """Return the local peer's health, even if another program started it; STOPPED if none runs."""
         if not self._running and (self._stopped or self._local.running() is None):
             return HealthCheckResult(False, DaemonStatus.STOPPED, "the daemon was not started")
         return self._facade.health_check()
 
+    @builtin_errors
     def get_metrics(self) -> dict[str, Any]:
         """Return the local peer's downloads and traffic since it started; all zero if none runs."""
         status = self._local.status() or {}
@@ -226,6 +234,7 @@ class AutoSyncDaemon:
 
     get_stats = get_metrics
 
+    @builtin_errors
     def get_status(self) -> dict[str, Any]:
         """Return `node_id`, `running`, `pending_games` and `stats`. Counts cover other nodes' artifacts."""
         peer = self._local.running()

@@ -13,13 +13,14 @@ import ringgossip
 from ringgossip._base.locations import used_data
 from ringgossip.api.client import ANOTHER_PEER, Client
 from ringgossip.api.connection import SILENCE
+from ringgossip.api.declaring import Call
 from ringgossip.api.verbs import VERBS
 from ringgossip.config import load_config
 from ringgossip.config.environment import standalone_data, token_in_environment
 from ringgossip.embedded.launching import guess_data
 from ringgossip.embedded.loops import converse, in_thread
 from ringgossip.embedded.peer import BackgroundPeer
-from ringgossip.errors import PeerGone, RinggossipError, StoreError, UsageError
+from ringgossip.errors import OperationFailed, PeerGone, RinggossipError, StoreError, UsageError
 
 
 class LocalPeer:
@@ -69,13 +70,24 @@ class LocalPeer:
 
     async def call(self, verb: str, *arguments: Any, **keywords: Any) -> Any:
         """Await a verb. Cancelling ends it, and it occupies none of the event loop's few worker threads."""
+        return await self._converse(VERBS[verb].call(arguments, keywords))
 
+    async def hurry_downloads(self, **keywords: Any) -> Any:
+        """Await `trigger_priority_sync`, limited to what the peer downloads anyway."""
+        call = VERBS["trigger_priority_sync"].call((), keywords)
+        try:
+            return await self._converse(call._replace(name="hurry_downloads"))
+        except OperationFailed as error:
+            if "knows no call" not in str(error):
+                raise
+        return await self._converse(call)  # A peer of 0.10.0 or older can only download everything.
+
+    async def _converse(self, call: Call) -> Any:
         def connect() -> Client:
             peer = self.get()
             peer.health_check()  # Any call restarts a peer of ours that has died.
             return Client(peer.data)
 
-        call = VERBS[verb].call(arguments, keywords)
         with await in_thread(connect) as client:
             return await converse(client, call, SILENCE)
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from ringgossip._base.compat import StrEnum
 from ringgossip.embedded.loops import in_thread
 from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.facade.errors import builtin_errors
 from ringgossip.facade.signals import Signals, usual_router
 from ringgossip.facade.syncing import SyncFacade
 from ringgossip.kinds import normalise_kind
@@ -52,6 +53,7 @@ class SyncRouter:
         name, members = peer.name, peer.members()
         return next(member for member in members if member.name == name), members
 
+    @builtin_errors
     def should_sync_to_node(self, target_node: str, data_type: str, source_node: str | None = None) -> bool:
         """Return whether this node, or `source_node`, may send the kind to a node; False if unknown."""
         kind, (ours, members) = normalise_kind(data_type), self._members()
@@ -59,6 +61,7 @@ class SyncRouter:
         source, target = named.get(source_node or ours.name), named.get(target_node)
         return source is not None and target is not None and _may_send(source, target, kind)
 
+    @builtin_errors
     def get_sync_targets(
         self,
         data_type: str,
@@ -88,6 +91,7 @@ class SyncRouter:
         found = await in_thread(lambda: self.get_sync_targets("games", None, None, exclude_nodes, count))
         return [target.node_id for target in found]
 
+    @builtin_errors
     def update_training_active_nodes(self, active_nodes: Iterable[str]) -> None:
         """Report which nodes are training now, so that they are served first.
 
@@ -101,6 +105,7 @@ class SyncRouter:
                 peer.notify("TRAINING_STARTED" if node in active else "TRAINING_COMPLETED", node_id=node)
         self._training = active
 
+    @builtin_errors
     def wire_to_event_router(self, router: Any = None) -> None:
         """Forward events such as `TRAINING_STARTED` from your program's event bus to the local peer.
 
@@ -110,6 +115,7 @@ class SyncRouter:
         """
         self._signals.listen_to(usual_router() if router is None else router)
 
+    @builtin_errors
     def get_pending_syncs(self) -> list[str]:
         """Return the artifacts being downloaded, and the first of those that wait. Starts no peer."""
         peer = (self._facade or SyncFacade.get_instance())._local.running()
@@ -139,6 +145,7 @@ def get_sync_router() -> SyncRouter:
     return _router
 
 
+@builtin_errors
 def should_sync_to_node(node_id: str, data_type: str) -> bool:
     """Return whether we may send this kind to a node: it is not excluded, full or on our shared disk.
 

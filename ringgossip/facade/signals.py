@@ -12,6 +12,8 @@ from ringgossip.events import SIGNALS
 
 _USUAL_MODULE: Final = "app.coordination.event_router"
 _NODE_FIELDS: Final = ("node_id", "host", "source_node", "node", "node_name")
+# The bus's event -> the peer's signal. A training that has failed needs no priority either.
+_SIGNAL_OF: Final = {**{name: name for name in SIGNALS}, "TRAINING_FAILED": "TRAINING_COMPLETED"}
 
 
 def usual_router() -> Any:
@@ -35,7 +37,7 @@ class Signals:
         if any(router is known for known in self._routers):
             return
         self._routers.append(router)
-        for name in SIGNALS:
+        for name in _SIGNAL_OF:
             # Programs use both spellings. Their bus takes the two for one type, but not for all events.
             for spelling in (name, name.lower()):
                 router.subscribe(spelling, partial(self._hear, spelling))
@@ -56,6 +58,6 @@ class Signals:
             node = next(filter(None, map(payload.get, _NODE_FIELDS)), peer.name)
             if name == "ORPHAN_GAMES_DETECTED" and node == peer.name:
                 return  # There is nothing to fetch. The peer publishes what is in its shared folders.
-            peer.notify(name, node_id=str(node), config_key=str(payload.get("config_key") or ""))
+            peer.notify(_SIGNAL_OF[name], node_id=str(node), config_key=str(payload.get("config_key") or ""))
         except RinggossipError as error:
             log.warning("the event %s has no effect on replication: %s", name, error)

@@ -4,19 +4,22 @@ import os
 import threading
 import warnings
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from functools import cache
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import cache, partial
 from typing import Any
 from weakref import WeakSet
 
 from ringgossip._base.log import log
 from ringgossip.errors import RinggossipError
+from ringgossip.facade.errors import builtin_errors
 from ringgossip.facade.local_peer import LocalPeer
 from ringgossip.facade.shapes import DaemonStatus, HealthCheckResult, SyncBackend, SyncRequest, SyncResponse
 from ringgossip.facade.subscription import Callback, Subscription
 
 _MB = 1e6  # In the older daemon's API, "mbps" means megabytes per second.
 _TRAINING_KINDS = ("games", "npz")  # what its programs mean by the data type "training"
+
+_SyncCall = Callable[..., Awaitable[Any]]
 
 
 @cache  # once in a process
@@ -71,6 +74,7 @@ class SyncFacade:
                 cls._instance._local.close()
                 cls._instance = None
 
+    @builtin_errors
     async def sync(
         self,
         data_type: str | SyncRequest | Mapping[str, Any] = "all",
@@ -95,7 +99,7 @@ class SyncFacade:
         if targets is None and data_type in ("games", "game", "training", "all"):
             _warn_of_games_everywhere()
         return await self._sync(
-            "sync",
+            partial(self._local.call, "sync"),
             data_type,
             targets=targets if targets is None or isinstance(targets, str) else list(targets),
             board_type=board_type,
@@ -108,6 +112,7 @@ class SyncFacade:
             require_confirmation=require_confirmation,
         )
 
+    @builtin_errors
     async def trigger_priority_sync(
         self,
         reason: str = "orphan_games_recovery",
@@ -115,23 +120,28 @@ class SyncFacade:
         config_key: str | None = None,
         data_type: str = "games",
     ) -> SyncResponse:
-        """Pull what `source_node` holds to this node, at critical priority."""
-        options = {"reason": reason, "source_node": source_node or None, "config_key": config_key or None}
-        return await self._sync("trigger_priority_sync", data_type, **options)
+        """Pull what `source_node` holds to this node, at critical priority.
 
-    async def _sync(self, verb: str, data_type: str, **options: Any) -> SyncResponse:
+        Without a source, hurry what this node downloads anyway, by its role and rules and within `keep:`. A
+        node that wants nothing, or has no `want:`, `deliver:` or `keep:`, gets everything.
+        """
+        call: _SyncCall = self._local.hurry_downloads
+        if source_node:
+            call = partial(self._local.call, "trigger_priority_sync", source_node=source_node)
+        return await self._sync(call, data_type, reason=reason, config_key=config_key or None)
+
+    async def _sync(self, call: _SyncCall, data_type: str, **options: Any) -> SyncResponse:
         kinds = _TRAINING_KINDS if data_type == "training" else (data_type,)
         self._totals["total_syncs"] += 1
         try:
-            response = SyncResponse.of(
-                [await self._local.call(verb, data_type=kind, **options) for kind in kinds]
-            )
+            response = SyncResponse.of([await call(data_type=kind, **options) for kind in kinds])
         except RinggossipError:
             self._totals["total_errors"] += 1
             raise
         self._totals.update(total_bytes=response.bytes_transferred, total_errors=int(not response.success))
         return response
 
+    @builtin_errors
     def subscribe(self, callback: Callback) -> Subscription:
         """Call `callback(event_type, payload)` for every `DATA_SYNC_*` event, until the result is closed.
 
@@ -151,6 +161,7 @@ class SyncFacade:
             health.healthy, DaemonStatus.of(health), health.message, health.timestamp, health.details
         )
 
+    @builtin_errors
     def get_stats(self) -> dict[str, Any]:
         """Return the totals of this facade's syncs, and the state of the cluster. Starts no peer."""
         status = self._local.status()

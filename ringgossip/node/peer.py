@@ -97,6 +97,7 @@ class Peer:
         syncing = SyncVerbs(engine, shares)
         self.sync = syncing.sync
         self.trigger_priority_sync = syncing.trigger_priority_sync
+        self.hurry_downloads = syncing.hurry_downloads
         self.drain = syncing.drain
         self.termination_noticed = syncing.termination_noticed
         self.notify = syncing.notify

@@ -1,4 +1,4 @@
-"""The calls of the control socket: one for each verb in `api/verbs.py`, and `listen`."""
+"""The calls of the control socket: one for each verb in `api/verbs.py`, `listen`, and one for the facade."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -106,11 +106,24 @@ async def _serve(verb: Verb, peer: "Peer", given: Mapping[str, Any], talk: Conve
         value = await value(*arguments, **keywords)
     elif callable(value):
         value = value(*arguments, **keywords)
+    return await _send_parts(verb, value, talk)
+
+
+async def _send_parts(verb: Verb, value: object, talk: Conversation) -> Any:
+    """Send the long lists of a verb's result, and return the rest."""
     result, parts = verb.split(value)
     for path, rows in parts.items():
         for start in range(0, len(rows), _PART):
             await talk.send({"part": to_json(rows[start : start + _PART]), **({"of": path} if path else {})})
     return result
+
+
+async def _hurry_downloads(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
+    """Serve the facade's priority sync without a source. It is encoded as the verb for one with a source."""
+    verb = VERBS["trigger_priority_sync"]
+    _, keywords = verb.check(given)
+    result = await peer.hurry_downloads(keywords["reason"], keywords["config_key"], keywords["data_type"])
+    return await _send_parts(verb, result, talk)
 
 
 async def _listen(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> None:
@@ -123,5 +136,6 @@ async def _listen(peer: "Peer", given: Mapping[str, Any], talk: Conversation) ->
 
 CALLS: Mapping[str, Handler] = {
     **{name: Handler(partial(_serve, verb), verb.waits) for name, verb in VERBS.items()},
+    "hurry_downloads": Handler(_hurry_downloads, waits=True),
     "listen": Handler(_listen, waits=True),
 }

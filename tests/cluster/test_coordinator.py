@@ -106,9 +106,15 @@ def test_each_event_of_the_bus_reaches_the_peer_once(monkeypatch, normalise):
         ("NODE_RECOVERED", {"host": "a"}),
         ("orphan_games_detected", {"orphan_count": 1}),
         ("orphan_games_detected", {"source_node": "b"}),
+        ("training_failed", {"error": "out of memory"}),
     ]:
         event = SimpleNamespace(payload=payload)
         for callback in callbacks[normalise(name)]:
             callback(event)
-    until(lambda: len(heard) >= 3)
-    assert heard == [("TRAINING_STARTED", "here"), ("NODE_RECOVERED", "a"), ("ORPHAN_GAMES_DETECTED", "b")]
+    until(lambda: len(heard) >= 4)
+    assert heard == [
+        ("TRAINING_STARTED", "here"),
+        ("NODE_RECOVERED", "a"),
+        ("ORPHAN_GAMES_DETECTED", "b"),
+        ("TRAINING_COMPLETED", "here"),
+    ]

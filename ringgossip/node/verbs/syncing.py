@@ -105,6 +105,21 @@ class SyncVerbs:
             reason=reason,
         )
 
+    async def hurry_downloads(self, reason: str, config_key: str | None, data_type: str) -> SyncResult:
+        """Like `trigger_priority_sync` without a source, but only for what this node downloads anyway."""
+        board, players = (None, None) if config_key is None else parse_config_key(config_key)
+        asked = SyncRequest(
+            data_type="all" if data_type == "all" else normalise_kind(data_type),
+            targets=(self._engine.core.name,),
+            board_type=board,
+            num_players=players,
+            priority="critical",
+            timeout=self._engine.config.sync_timeout_seconds,
+            only_wanted=True,
+            reason=reason,
+        )
+        return await self._sync(asked, None)
+
     async def _sync(self, asked: SyncRequest, progress: Progress | None) -> SyncResult:
         self._engine.require_open()
         core = self._engine.core

@@ -45,6 +45,8 @@ class SyncRequest:
     # Also contact targets that are already recorded as holders, so that they check again.
     require_confirmation: bool = False
     source_node: str | None = None
+    # Only hurry what this node's rules download anyway. This node must be the only target.
+    only_wanted: bool = False
     reason: str = ""
     sync_type: str = "manual"
 

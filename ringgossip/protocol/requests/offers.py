@@ -119,6 +119,32 @@ class Fetching:
             return ""
         return verdict.code
 
+    def is_wanted_anyway(self, record: Record) -> bool:
+        """Return whether our role and rules want a version for this node's own use, within `keep:`."""
+        verdict = self._rules.wanting(record)
+        if isinstance(verdict, No) and verdict.code == "storage_group":
+            return self._rules.takes(record)  # It gets here over the shared disk.
+        return self._rules.awaits(record) and not self._rules.is_backup_copy(record)
+
+    def hurry(self, record: Record, priority: int, now: float) -> tuple[str, Out]:
+        """Like `fetch`, for a version that `is_wanted_anyway`.
+
+        No request is stored. With one, a model would stay here after another trainer's has outranked it.
+        """
+        if self._shared_storage.has_shared_copy(record):
+            return "present", []
+        if self._is_on_shared_disk(record):
+            return "", self._shared_storage.ask(record, now)
+        if self._placement.held_sequence(record.key) >= record.sequence:
+            return "present", []
+        self._rules.ask(record.key, record.sequence, PRIORITIES[priority])
+        return "", self._transfer.want(record, now, insist=True)
+
+    def _is_on_shared_disk(self, record: Record) -> bool:
+        if self._shared_storage.group_holder(record) is None:
+            return False
+        return not self._shared_storage.is_unreadable(record)
+
     def fetch(
         self, record: Record, priority: int, limit: TokenBucket | None, now: float, is_backup: bool = False
     ) -> tuple[str, Out]:
@@ -128,9 +154,9 @@ class Fetching:
         """
         if self._shared_storage.has_shared_copy(record):
             return "present", []
-        if self._shared_storage.group_holder(record) is None or self._shared_storage.is_unreadable(record):
-            return self.pull(record, priority, limit, now, is_backup)
-        return "", self._shared_storage.ask(record, now)
+        if self._is_on_shared_disk(record):
+            return "", self._shared_storage.ask(record, now)
+        return self.pull(record, priority, limit, now, is_backup)
 
     def pull(
         self, record: Record, priority: int, limit: TokenBucket | None, now: float, is_backup: bool = False

@@ -29,6 +29,7 @@ from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
 from ringgossip.protocol.links.rate_limits import TokenBucket
+from ringgossip.protocol.policy.wanting import wanted_kinds
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.requests.answers import (
     FAILED,
@@ -158,6 +159,7 @@ class Requests:
         self._membership = context.membership
         self._dialing = context.dialing
         self._placement = context.placement
+        self._rules = context.rules
         self._fetching = fetching
         self._pending_offers = pending_offers
         self._requests: dict[int, Request] = {}
@@ -169,6 +171,8 @@ class Requests:
 
     def sync(self, ticket: int, asked: SyncRequest, now: float) -> Out:
         """Start a sync. `SyncAnswered` with this ticket follows when all rows finish or it times out."""
+        if asked.only_wanted and not self._is_selective():
+            asked = replace(asked, only_wanted=False)
         limit = None if asked.bandwidth_limit is None else TokenBucket(asked.bandwidth_limit, now)
         request = Request(ticket, asked, now, now + asked.timeout, limit)
         self._requests[ticket] = request
@@ -192,6 +196,15 @@ class Requests:
         else:
             out += self._ask_source(request, now)
         return out + self._close_if_done(request, now)
+
+    def _is_selective(self) -> bool:
+        """Return whether the user has said what belongs on this node.
+
+        A node with `want: []` gets data only on request, and a role alone is just a default.
+        """
+        settings, me = self._rules.settings, self._rules.myself()
+        has_rules = settings.want is not None or bool(settings.want_filters or settings.keep)
+        return has_rules and bool(wanted_kinds(me) or me.filters)  # `deliver:` makes filters.
 
     def _listed(self, asked: SyncRequest) -> list[Record]:
         return [record for kind in kinds_of(asked) for record in self._catalog.listed(kind)]
@@ -288,6 +301,8 @@ class Requests:
             records = [record for record in records if meets(record.name, record.metadata, conditions)]
         request.matched += len(records)
         chosen = [self._placement.current(record) or record for record in records]
+        if asked.only_wanted:
+            chosen = list(filter(self._fetching.is_wanted_anyway, chosen))
         if asked.prefer_ephemeral:
             chosen.sort(key=lambda record: not self._is_ephemeral(self._membership.peer_named(record.origin)))
         out: Out = []
@@ -337,14 +352,19 @@ class Requests:
         """Keep a local request for a version with no live holder, so it is pulled when one appears."""
         if row.target != self._me:
             return []
-        return self._fetching.fetch(row.record, request.priority, request.limit, now)[1]
+        return self._fetch(request, row.record, now)[1]
 
     def _pull_here(self, request: Request, row: Row, now: float) -> Out:
         self._open(request, row)
-        code, out = self._fetching.fetch(row.record, request.priority, request.limit, now)
+        code, out = self._fetch(request, row.record, now)
         if code:
             self._close(request, row, *outcome_of(code))
         return out
+
+    def _fetch(self, request: Request, record: Record, now: float) -> tuple[str, Out]:
+        if request.asked.only_wanted:
+            return self._fetching.hurry(record, request.priority, now)
+        return self._fetching.fetch(record, request.priority, request.limit, now)
 
     def _offer(self, request: Request, target: PeerId, rows: list[Row]) -> Out:
         # Persist before sending, so that a crash before the answer loses nothing.
