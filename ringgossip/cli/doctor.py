@@ -49,6 +49,7 @@ from ringgossip.net.routes.proxy import ProxyRoute
 from ringgossip.net.sockets import look_up
 from ringgossip.net.tls import Handshaker, Refused
 from ringgossip.node.housekeeping import expiry
+from ringgossip.node.monitoring.file_names import locale_problem
 from ringgossip.node.monitoring.membership_problems import address_taken
 from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.results import folders_to_json
@@ -134,6 +135,16 @@ def check_variables(config: PeerConfig, environment: Mapping[str, str]) -> list[
     if idle:
         counts.append(f"unused or overridden: {', '.join(idle)}")
     return [*found, well("variables", "; ".join(counts) or "none is set here")]
+
+
+def check_locale(status: "Status | None") -> list[Finding]:
+    """Warn of a locale that is not UTF-8, unless `check_peer` does."""
+    warning = locale_problem([])
+    if warning is None:
+        return []
+    if status is not None and any(known.code == warning.code for known in problems_of(status)):
+        return []
+    return [finding_of("locale", warning)]
 
 
 def check_credentials(config: PeerConfig, not_after: int = 0) -> list[Finding]:
@@ -326,6 +337,7 @@ _ROUTE_LABELS = {
 }
 _CHECK_OF = {
     "bucket_failing": "bucket",
+    "locale_not_utf8": "locale",
     "not_published": "shared folders",
 }  # problem code -> name of the check
 
@@ -653,6 +665,7 @@ def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None
             config = replace(config, listen=Address.parse(str(report.status["address"])))
         config = with_last_flags(config, report.status)
         found += _check_machine(config, report.status)
+    found += check_locale(report.status)
     found += check_folders(config, report.status)
     found += _check_cluster(config, report)
     healthy = all(finding.ok is not False for finding in found)

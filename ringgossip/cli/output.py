@@ -1,5 +1,6 @@
 """Print the result of a command: one JSON object for scripts, or text for people."""
 
+import io
 import json
 import shutil
 import sys
@@ -7,8 +8,24 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ringgossip._base.text import printable, printable_lines
+from ringgossip.errors import OperationFailed
 
 _MIN_WIDTH = 16  # a shortened column keeps at least this many characters
+
+
+def escape_unencodable() -> None:
+    """Make standard output escape what the locale's encoding lacks, as standard error does."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
+
+
+def encoding_error(error: UnicodeEncodeError) -> OperationFailed:
+    """Return the error for a name that this process can neither open nor pass on."""
+    letters = error.object[error.start : error.end]
+    return OperationFailed(
+        f"a name contains {letters!a}, which cannot be written in {error.encoding}: "
+        "rename the file, or set PYTHONUTF8=1 if your locale is not UTF-8"
+    )
 
 
 def emit(data: Mapping[str, Any], as_json: bool, human: Callable[[], str], *, is_file: bool = False) -> None:
@@ -18,8 +35,17 @@ def emit(data: Mapping[str, Any], as_json: bool, human: Callable[[], str], *, is
     """
     if as_json:
         print(json.dumps(data, indent=2, default=str))
+    elif is_file:
+        _print_exactly(human())
     else:
-        print(human() if is_file else printable_lines(human()))
+        print(printable_lines(human()))
+
+
+def _print_exactly(text: str) -> None:
+    """Raise `UnicodeEncodeError` instead of escaping: a script would take the result for a path."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "backslashreplace":
+        text.encode(sys.stdout.encoding)
+    print(text)
 
 
 def say(text: str) -> None:

@@ -16,6 +16,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
+from ringgossip.api.client import Client
 from ringgossip.api.client import Listener as ClientListener
 from ringgossip.api.connection import Broken, PeerNotRunning
 from ringgossip.api.declaring import Awaiting, Call
@@ -37,6 +38,14 @@ class _Embedded(Verbs):
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
+
+    def __reduce__(self) -> tuple[type[Client], tuple[str]]:
+        """Arrive in another process, such as a pool's worker, as a client of the data folder."""
+        return Client, (self._attachment.data,)
+
+    def __copy__(self) -> "_Embedded":
+        """Stay a peer within this process; `copy` would otherwise use `__reduce__`."""
+        return type(self)(self._attachment)
 
     @property
     def name(self) -> str:
