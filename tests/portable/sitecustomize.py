@@ -14,6 +14,7 @@ import os
 import socket
 import struct
 import sys
+import traceback
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -26,6 +27,7 @@ LINUX_ONLY = {
 FICLONE = 0x40049409
 F_GETPATH, F_FULLFSYNC = 50, 51
 MAC_LOCK, LINUX_LOCK = struct.Struct("qqihh"), struct.Struct("hhqqi4x")
+READLINK = os.readlink  # It still sees /proc.
 OURS = str(Path(__file__).parents[2] / "ringgossip")
 
 
@@ -33,14 +35,37 @@ def is_our_call() -> bool:
     return str(sys._getframe(2).f_globals.get("__package__")).startswith("ringgossip")
 
 
-def hide_proc(event: str, arguments: tuple[Any, ...]) -> None:
+def is_hidden(path: object) -> bool:
     """Hide /proc from ringgossip's modules only; pytest and other libraries may still read it."""
-    if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc"):
-        frame = sys._getframe()
-        while frame is not None:
-            if frame.f_code.co_filename.startswith(OURS):
-                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(arguments[0]))
-            frame = frame.f_back  # type: ignore[assignment]
+    if not isinstance(path, str | bytes | os.PathLike) or not f"{os.fsdecode(path)}/".startswith("/proc/"):
+        return False
+    return any(
+        frame.f_code.co_filename.startswith(OURS) for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+
+
+def require_visible(path: object) -> None:
+    if is_hidden(path):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
+
+
+def hide_proc(event: str, arguments: tuple[Any, ...]) -> None:
+    if event in ("open", "os.listdir", "os.scandir"):
+        require_visible(arguments[0])
+
+
+def hide_proc_from(name: str) -> None:
+    """Wrap a function of `os` that raises no audit event. `Path.is_dir` and `exists` call these."""
+    original = getattr(os, name)
+
+    def call(path: Any, *arguments: Any, **keywords: Any) -> Any:
+        require_visible(path)
+        return original(path, *arguments, **keywords)
+
+    setattr(os, name, call)
+    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        if original in functions:
+            functions.add(call)
 
 
 def ioctl(fd: Any, request: int, *arguments: Any, original: Any = fcntl.ioctl) -> Any:
@@ -53,7 +78,7 @@ def ioctl(fd: Any, request: int, *arguments: Any, original: Any = fcntl.ioctl) -
 def control(fd: Any, command: int, *arguments: Any, original: Any = fcntl.fcntl, sync: Any = os.fsync) -> Any:
     """Emulate `fcntl.fcntl` with the commands and the `struct flock` of macOS."""
     if command == F_GETPATH:
-        return os.fsencode(Path(f"/proc/self/fd/{fd}").readlink())
+        return os.fsencode(READLINK(f"/proc/self/fd/{fd}"))
     if command == fcntl.F_GETLK and is_our_call():
         start, length, process, kind, whence = MAC_LOCK.unpack(*arguments)
         found = original(fd, command, LINUX_LOCK.pack(kind, whence, start, length, process))
@@ -109,3 +134,5 @@ ctypes.CDLL = Library  # type: ignore[misc]
 socket.socket.sendmsg = sendmsg
 sys.__class__ = System
 sys.addaudithook(hide_proc)
+for name in ("stat", "lstat", "readlink"):
+    hide_proc_from(name)

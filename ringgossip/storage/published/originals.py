@@ -146,10 +146,18 @@ def _walk(folder: Path) -> Iterator[Path]:
         yield from _walk(path) if stat.S_ISDIR(path.lstat().st_mode) else [path]
 
 
+def can_find_writers() -> bool:
+    """Return whether this system shows which processes write a file. `offload` needs that; macOS does not."""
+    return (_PROC / "self" / "fdinfo").is_dir()
+
+
 def _writer(paths: Collection[Path]) -> str:
     """Describe a visible process that has one of these files open for writing; return "" if there is none."""
-    if not (_PROC / "self" / "fdinfo").is_dir():
-        raise OperationFailed("this system has no /proc, so writers of the file cannot be detected")
+    if not can_find_writers():
+        raise OperationFailed(
+            "this system has no /proc, so writers of the file cannot be detected: "
+            "close it, check its copies with `ringgossip artifacts`, and delete it yourself"
+        )
     resolved = {str(path.resolve()): path for path in paths}
     for process in _PROC.glob("[0-9]*"):
         with contextlib.suppress(OSError):
