@@ -11,6 +11,7 @@ import ringgossip
 
 class Publish(TrainerCallback):
     def on_save(self, args: TrainingArguments, state: Any, control: Any, **_: Any) -> None:
+        args.distributed_state.wait_for_everyone()  # Each process writes files of its own into the folder.
         if state.is_world_process_zero:
             folder = f"{args.output_dir}/checkpoint-{state.global_step}"
             receipt = ringgossip.connect().publish("models", folder, name="llama/", replace=True)

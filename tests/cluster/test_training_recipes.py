@@ -154,7 +154,6 @@ def test_the_callback_for_ray_publishes_a_checkpoint(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Use Ray's classes without starting Ray, whose processes probe external network routes."""
-    monkeypatch.setenv("RAY_TRAIN_V2_ENABLED", "1")
     train = pytest.importorskip("ray.train")
     trainer, player = cluster.start(2)
     monkeypatch.setenv("RINGGOSSIP_DATA", str(trainer.data))
