@@ -83,6 +83,7 @@ def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> 
 SSH = """#!/bin/bash
 address=${@: -2:1}
 export HOME=$TMPDIR/$address/home RINGGOSSIP_LISTEN=$address:7946
+export PATH=$HOME/bin:$PATH
 cd "$HOME" && exec bash -c "${!#}"
 """
 
@@ -97,6 +98,7 @@ def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Pa
         "trainer": {"tailscale_ip": f"{net}.1", "role": "gpu_training", "ssh_user": "ubuntu"},
         "down": {"tailscale_ip": f"{net}.3", "role": "gpu_selfplay"},
         "player": {"tailscale_ip": f"{net}.2", "role": "gpu_selfplay"},
+        "mac": {"tailscale_ip": f"{net}.5", "role": "coordinator"},
         "retired": {"tailscale_ip": f"{net}.4", "role": "gpu_selfplay", "status": "retired"},
     }
     trainer, player = (machines.here(f"{net}.{n}") / "ringrift/ai-service/data" for n in (1, 2))
@@ -107,6 +109,12 @@ def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Pa
             database.execute(f"CREATE TABLE games AS SELECT '{name}' AS game_id")
     (trainer / "games/fetched").mkdir(parents=True)
     (trainer / "games/fetched/job.db").write_bytes((player / "selfplay/job/games.db").read_bytes())
+    (trainer / "games/synced").mkdir()
+    (trainer / "games/synced/twice.db").write_bytes((player / "games/twice.db").read_bytes())
+    mac = machines.here(f"{net}.5")
+    (mac / "bin").mkdir()
+    (mac / "bin/uname").write_text("#!/bin/sh\necho Darwin\n")
+    (mac / "bin/uname").chmod(0o755)
     [script] = [
         block
         for block in PAGES["migrate-from-the-sync-daemon.md"]
@@ -115,21 +123,24 @@ def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Pa
     [loop] = [block for block in PAGES["migrate-from-the-sync-daemon.md"] if "for all hosts" in block.text]
     machines.write("laptop", "distributed_hosts.yaml", yaml.safe_dump({"hosts": hosts}, sort_keys=False))
     machines.write("laptop", "move-host.sh", script.text.replace("/run/systemd/system", "no-systemd"))
+    machines.write("laptop", loop.marks["file"], loop.text)
     machines.run("laptop", ["ringgossip", "init", "authority", "--cluster", "ringrift"], loop.place)
     try:
-        said = machines.run("laptop", machines.script("laptop", loop.text), loop.place)
-        assert re.findall("(?m)^(?:moved|FAILED): .*", said) == [
+        said = machines.run("laptop", ["bash", "move-all.sh"], loop.place)
+        assert re.findall("(?m)^(?:moved|FAILED|left out): [a-z]*", said) == [
             "FAILED: down",
             "moved: player",
+            "left out: mac",
             "moved: trainer",
         ]
+        assert (mac / "credentials").is_dir() and not (mac / "node.yaml").exists()
         assert f"games *.db in {player}/games: 1 file, 8.0 KiB" in said and "the disk suffices" in said
         for name in "twice.db", "selfplay/twice.db", "job/games.db":
             machines.run("laptop", ["ssh", f"{net}.1", f"ringgossip wait games {name} --delivered"], name)
         assert sorted(str(path.relative_to(trainer / "games/synced")) for path in trainer.rglob("*.db")) == [
             "earlier/fetched/job.db",
+            "earlier/pushed/twice.db",
             "player/selfplay/twice.db",
-            "player/twice.db",
         ]
     finally:
         for n in 2, 1:

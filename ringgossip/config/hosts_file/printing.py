@@ -68,7 +68,7 @@ def _limits_of_games(node: NodeRules, keep: str) -> Iterable[str]:
         yield "# newest games and its share of the older ones: see `ringgossip help capacity`."
         yield f"# {keep}"
     if "share" in with_games:
-        yield "# This permanently deletes all replicas of this host's games, 90 days after their last change:"
+        yield "# This permanently deletes all replicas of this host's games, 90 days after their publication:"
         yield "# retention: [{kind: games, seconds: 90d}]"
 
 
