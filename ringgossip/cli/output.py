@@ -13,12 +13,6 @@ from ringgossip.errors import OperationFailed
 _MIN_WIDTH = 16  # a shortened column keeps at least this many characters
 
 
-def escape_unencodable() -> None:
-    """Make standard output escape what the locale's encoding lacks, as standard error does."""
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
-        sys.stdout.reconfigure(errors="backslashreplace")
-
-
 def encoding_error(error: UnicodeEncodeError) -> OperationFailed:
     """Return the error for a name that this process can neither open nor pass on."""
     letters = error.object[error.start : error.end]

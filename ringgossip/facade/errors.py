@@ -29,7 +29,7 @@ class _Builtin(RuntimeError):
 
 
 @cache
-def _subclass_of(original: type[RinggossipError]) -> type[RinggossipError]:
+def _subclass_of(original: type) -> type[RinggossipError]:
     bases: list[type] = [original, _Builtin]
     if issubclass(original, PeerGone):
         bases.append(ConnectionError)
@@ -38,7 +38,7 @@ def _subclass_of(original: type[RinggossipError]) -> type[RinggossipError]:
     return type(original.__name__, tuple(bases), {"_original": original, "__module__": original.__module__})
 
 
-def _make(original: type[RinggossipError], arguments: tuple[Any, ...]) -> RinggossipError:
+def _make(original: type, arguments: tuple[Any, ...]) -> RinggossipError:
     error = _subclass_of(original)()
     error.args = arguments
     return error
