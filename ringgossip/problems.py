@@ -81,6 +81,7 @@ CODES: Final = {
     "replica_written": WARNING,
     "journals_shared": WARNING,
     "disk_size_unknown": WARNING,
+    "locale_not_utf8": WARNING,
     "disk_filling": WARNING,
     "protection_dropped": WARNING,
     "many_artifacts": WARNING,

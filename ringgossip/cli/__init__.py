@@ -6,12 +6,14 @@ means a bug in ringgossip.
 """
 
 import gc
+import io
 import os
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from ringgossip._base.compat import BaseExceptionGroup
+from ringgossip._base.inherited_signals import reset_inherited_signals
 from ringgossip.errors import RinggossipError, only_error
 
 if TYPE_CHECKING:
@@ -25,6 +27,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is not None:
         return _run(arguments)
     _reopen_closed_streams()
+    reset_inherited_signals()
+    _escape_unencodable()
     try:
         return _run(sys.argv[1:])
     finally:
@@ -37,6 +41,12 @@ def _reopen_closed_streams() -> None:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123  For as long as we run.
+
+
+def _escape_unencodable() -> None:
+    """Make standard output escape what the locale's encoding lacks, as standard error does."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def _run(arguments: Sequence[str]) -> int:
@@ -60,6 +70,10 @@ def _run(arguments: Sequence[str]) -> int:
         return _fail(_usage(error), error.exit_code)
     except KeyboardInterrupt:
         return _fail("stopped", INTERRUPTED)
+    except UnicodeEncodeError as error:
+        from ringgossip.cli.output import encoding_error
+
+        return _fail(str(encoding_error(error)), 1)
     except BrokenPipeError:
         # The reader (`| head`) closed the pipe. Stop the interpreter from flushing into it at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

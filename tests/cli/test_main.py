@@ -59,7 +59,8 @@ def test_help_loads_no_command_and_nothing_heavy() -> None:
     loaded = modules_after(["--help"])
     assert not loaded & {"rich", "trio", "cryptography", "pydantic", "yaml", "ssl", "sqlite3"}
     ours = {name for name in loaded if name.startswith("ringgossip.")}
-    assert ours == {f"ringgossip.{name}" for name in ("_base", "_base.compat", "cli", "cli.app", "errors")}
+    light = ("_base", "_base.compat", "_base.inherited_signals", "cli", "cli.app", "errors")
+    assert ours == {f"ringgossip.{name}" for name in light}
 
 
 def test_a_command_loads_no_module_of_other_commands() -> None:

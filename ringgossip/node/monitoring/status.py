@@ -31,6 +31,7 @@ from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
 from ringgossip.node.monitoring.artifact_counts import ArtifactCounts
 from ringgossip.node.monitoring.disk_forecast import DiskForecast, with_disk_advice
+from ringgossip.node.monitoring.file_names import FileNames
 from ringgossip.node.monitoring.gauges import gauges_of
 from ringgossip.node.monitoring.health import Facts, Watch, health_of, problems_in, summary_of
 from ringgossip.node.monitoring.lag import NodeLag
@@ -110,6 +111,7 @@ class Monitor:
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)
         self._counts = ArtifactCounts(engine)
+        self._file_names = FileNames(engine)
         self._stored = Survey[Stored]()
         self._outcomes = _Outcomes()
         self._fixed: list[Problem] = []  # found at startup
@@ -261,6 +263,7 @@ class Monitor:
             *self.lag.problems(),
             *self.gone.problems,
             *self._counts.problems(),
+            *self._file_names.problems(),
             *self.continued_games.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),

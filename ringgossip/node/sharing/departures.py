@@ -36,6 +36,7 @@ from ringgossip.node.sharing.held import Held, inode_at
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.node.sharing.stray_wals import HeldWal
 from ringgossip.problems import Problem, problem
+from ringgossip.storage.published.originals import can_find_writers
 
 _MAX_FILES: Final = 64  # Each takes up to two descriptors.
 _MAX_WARNINGS: Final = 20
@@ -300,10 +301,11 @@ class Departures:
 
     def _problem(self, departure: _Departure) -> Problem:
         if not departure.is_followed:
+            advice = "; next time, use `ringgossip offload`" if can_find_writers() else ""
             return problem(
                 "games_in_doubt" if departure.is_in_doubt else "not_published",
                 f"{self._folder / departure.name} is gone, perhaps with unsent games: {departure.obstacle}",
-                "put it back, or restart the peer to give it up; next time, use `ringgossip offload`",
+                f"put it back, or restart the peer to give it up{advice}",
             )
         how = "was removed" if departure.location is None else f"was moved to {departure.location}"
         return problem(
