@@ -108,7 +108,7 @@ class DiskEffects:
         self._tiny_queue: _Queue = Batches(pools.tiny, one_by_one)
         self._queues: dict[bytes, tuple[_Queue, int]] = {}  # by content root: (job queue, pending jobs)
         self._after_jobs: dict[bytes, list[Persist]] = {}  # our records that wait for the jobs of their root
-        self._partials: dict[bytes, ArtifactKey] = {}  # the open partial files, by content root
+        self._partials: dict[bytes, ArtifactKey] = {}  # the downloads that hold space, by content root
         self.handlers: dict[type, Callable[[Any], None]] = {
             SendPages: self.send_pages,
             VerifyRecords: self.verify,
@@ -291,10 +291,12 @@ class DiskEffects:
         """Reserve disk space for a download."""
         root = effect.record.root
         is_backup = self._host.core.query.is_backup_copy(effect.record)
-        # Queue behind an earlier version that is being abandoned, or its chunks could not be reused.
+        # Queue behind an earlier version that is being abandoned, to reuse its chunks and its space.
         for earlier, key in self._partials.items():
             if key == effect.record.key and earlier in self._queues:
                 self._queues.setdefault(root, (self._queues[earlier][0], 0))
+        if effect.record.size > TINY_BYTES:
+            self._partials[root] = effect.record.key
         self._submit_in_order(
             root,
             lambda: (self._store.reserve(effect.record, is_backup), self._store.older(effect.record)),
@@ -317,8 +319,6 @@ class DiskEffects:
     def begin_partial(self, effect: BeginPartial) -> None:
         """Open the partial file, then copy into it the chunks that the store already has elsewhere."""
         record, manifest = effect.record, effect.manifest
-        if record.size > TINY_BYTES:
-            self._partials[record.root] = record.key
 
         def opened(sets: tuple[int, int]) -> list[Effect]:
             have, copying = sets
@@ -366,7 +366,8 @@ class DiskEffects:
         """Stop a download, and keep or delete its partial file."""
 
         def ended(reason: str | None) -> list[Effect]:
-            self._partials.pop(effect.root, None)
+            if effect.root not in self._queues:  # Otherwise it may have been reserved again.
+                self._partials.pop(effect.root, None)
             return [] if reason is None else self._error_effects(reason)
 
         self._submit_in_order(

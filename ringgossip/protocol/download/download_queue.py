@@ -149,6 +149,10 @@ class DownloadQueue:
         self._clocks[kind, entry[0], entry[1]] = entry[2]
         return entries.pop(entry[-1].key)
 
+    def take_artifact(self, key: ArtifactKey) -> Entry | None:
+        """Remove and return an artifact's entry out of turn; None if it is not queued, or is deferred."""
+        return self._entries[key.kind].pop(key, None)
+
 
 class RetryBackoff:
     """Versions that failed on the local disk, each waiting for its retry with exponential backoff."""

@@ -3,6 +3,10 @@
 - A download that no peer serves is parked, so that it holds no slot and no reserved space.
 - A version that is superseded during its download is finished as long as a peer serves it. Of the versions
   published meanwhile, only the newest is queued.
+- A live file may be superseded while its download waits for a busy disk, and its author then drops that
+  version. Back in the queue, the download could lose this race for ever. So it *moves* to the newest version,
+  in the same slot, and at once tells the holders to keep that one. It moves once in a turn: a file that no
+  holder serves must not keep its slot.
 - A shard waits while its model's earlier save is being downloaded. On a slow link each shard would otherwise
   skip other saves, and they would never make a whole one.
 - An origin with read restrictions must prove that it has the content. It could otherwise publish the root of
@@ -13,12 +17,13 @@
 
 from collections.abc import Callable
 
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.shards import index_of
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
-from ringgossip.kinds import kinds_by_rank
+from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.core import Abandon, Finalise, Out, Reserve, Tell
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.download_queue import Entry
@@ -50,6 +55,7 @@ class Lifecycle:
         scheduler: RequestScheduler,
         search: HolderSearch,
         finalising: Callable[[Record], Finalise],
+        is_requested: Callable[[Record], bool],
     ) -> None:
         self._settings = settings
         self._inventory = inventory
@@ -60,6 +66,7 @@ class Lifecycle:
         self._scheduler = scheduler
         self._search = search
         self._finalising = finalising
+        self._is_requested = is_requested
         self._kinds = kinds_by_rank()
 
     # --- starting ---------------------------------------------------------------------------------
@@ -75,33 +82,38 @@ class Lifecycle:
                 and len(postponed) < 64
             ):
                 entry = self._backlog.queue.take(kind, may_be_oldest=self._slots.has_regular_slot())
-                record = entry[-1]
-                if not self._supply.is_served(record, holders := self._supply.candidates(record), now):
-                    self._backlog.await_source(record, holders, now)
-                    continue
-                if isinstance(full := self._backlog.quotas.verdict(record), No):
-                    if self._backlog.quotas.hold(record, now):
-                        out.append(Tell(TransferStalled(record.key.text, record.sequence, full.sentence)))
-                    continue
-                if self._awaits_earlier_save(record, now):
-                    postponed.append(entry)
-                    continue
-                rival = self._slots.by_root.get(record.root)
-                if rival is not None and not self._gives_way(rival, record, now):
-                    postponed.append(entry)  # The same content is being downloaded under another name.
-                    continue
-                if rival is not None:
-                    out += self._stop(rival, True, now)
-                    self._backlog.enqueue(rival.record, now)
-                verdict = self._rules.may_receive(record)
-                if verdict:
-                    out += self._start(record, entry[4], now)
-                elif isinstance(verdict, No):
-                    # The policy refuses this version for now, and calls `want` again once it is allowed.
-                    out.append(Tell(TransferStalled(record.key.text, record.sequence, verdict.sentence)))
+                out += self._give_turn(entry, postponed, now)
             for entry in postponed:
                 self._backlog.queue.put_back(entry)
         return out + self._scheduler.fill(now)
+
+    def _give_turn(self, entry: Entry, postponed: list[Entry], now: float) -> Out:
+        """Start a version that was taken from the queue, or let it wait: for another one, in `postponed`."""
+        record = entry[-1]
+        if not self._supply.is_served(record, holders := self._supply.candidates(record), now):
+            self._backlog.await_source(record, holders, now)
+            return []
+        if isinstance(full := self._backlog.quotas.verdict(record), No):
+            is_first = self._backlog.quotas.hold(record, now)
+            return _stalled(record, full.sentence) if is_first else []
+        if self._awaits_earlier_save(record, now):
+            postponed.append(entry)
+            return []
+        rival = self._slots.by_root.get(record.root)
+        if rival is not None and not self._gives_way(rival, record, now):
+            postponed.append(entry)  # The same content is being downloaded under another name.
+            return []
+        out: Out = []
+        if rival is not None:
+            out += self._stop(rival, True, now)
+            self._backlog.enqueue(rival.record, now)
+        verdict = self._rules.may_receive(record)
+        if verdict:
+            out += self._start(record, entry[4], now)
+        elif isinstance(verdict, No):
+            # The policy refuses this version for now, and calls `want` again once it is allowed.
+            out += _stalled(record, verdict.sentence)
+        return out
 
     def _awaits_earlier_save(self, record: Record, now: float) -> bool:
         index = index_of(record.name)
@@ -118,8 +130,7 @@ class Lifecycle:
 
     def _last_served(self, pull: Pull, now: float) -> float:
         """Return when a download last advanced. Part of a save also does while it queues on a link."""
-        is_part = index_of(pull.record.name) is not None or pull.record.life.partners
-        if not is_part or not (pull.asked or pull.offered()):
+        if not _is_part_of_save(pull.record) or not (pull.asked or pull.offered()):
             return pull.last_progress
         sources = filter(None, map(self._scheduler.sources.get, pull.holders))
         answering = (source for source in sources if now >= source.slow_until)
@@ -168,6 +179,32 @@ class Lifecycle:
         unverified = pull.phase is Phase.MANIFEST and pull.awaits_top_page
         return unverified and now >= pull.last_progress + self._settings.look_interval
 
+    # --- moving to a newer version ----------------------------------------------------------------
+
+    def may_move(self, pull: Pull) -> bool:
+        """Return whether the waiting newer version may take over a download's slot."""
+        record, newer = pull.record, pull.newer
+        if newer is None or pull.has_moved or pull.from_bucket or not KINDS[record.kind].live:
+            return False
+        if self._is_requested(record) or record in self._inventory.as_predecessors:
+            return False
+        return not _is_part_of_save(record) and descent(record, newer) is Descent.CONTINUES
+
+    def move(self, pull: Pull, now: float) -> Out:
+        """Replace a download by that of its newer version, ahead of the queue. Its verified chunks stay."""
+        key = pull.record.key
+        out = self._stop(pull, True, now)
+        postponed: list[Entry] = []
+        if (entry := self._backlog.queue.take_artifact(key)) is not None:
+            out += self._give_turn(entry, postponed, now)
+        for entry in postponed:
+            self._backlog.queue.put_back(entry)
+        successor = self._slots.by_key.get(key)
+        if successor is not None and successor.phase is Phase.RESERVING and not successor.from_bucket:
+            successor.has_moved = True
+            out += self._search.tell(successor, now)
+        return out + self.advance(now)
+
     # --- stopping ---------------------------------------------------------------------------------
 
     def end(self, pull: Pull) -> None:
@@ -203,6 +240,8 @@ class Lifecycle:
         # `silence` seconds even if one does.
         if (waited < timeout or pull.offered()) and waited < self._settings.silence:
             return []
+        if self.may_move(pull):
+            return self.move(pull, now)
         return self.drop(pull, keep=True, now=now)
 
     def park_if_unserved(self, pull: Pull, now: float, timeout: float) -> Out:
@@ -252,3 +291,11 @@ class Lifecycle:
         out = self._backlog.backoff.clear(pull.record.key)
         out += self.delete_partials(self._backlog.quotas.discard(pull.record.key))
         return [*out, *self._backlog.reject(pull.record, reason), *self.drop(pull, keep, now)]
+
+
+def _is_part_of_save(record: Record) -> bool:
+    return index_of(record.name) is not None or bool(record.life.partners)
+
+
+def _stalled(record: Record, reason: str) -> Out:
+    return [Tell(TransferStalled(record.key.text, record.sequence, reason))]

@@ -51,7 +51,11 @@ class Phases:
         pull = self._slots.by_root.get(root)
         if pull is None or pull.phase is not Phase.RESERVING:
             return []
+        is_resumed = manifest is not None
+        if not is_resumed and self._lifecycle.may_move(pull):
+            return self._lifecycle.move(pull, now)
         record = pull.record
+        pull.last_progress = now  # The holders are not to blame for the wait for our disk.
         if base is not None and base.chunk_size == record.chunk_size and base.root != root:
             pull.base = base
         if manifest is not None and (manifest.size, manifest.chunk_size) != (record.size, record.chunk_size):
@@ -91,6 +95,7 @@ class Phases:
         pull = self._slots.by_root.get(root)
         if pull is None or pull.builder is None:
             return []
+        pull.last_progress = now
         for page in pull.builder.wanted(len(found) + 4096):
             data = found.get(page.hash)
             if data is not None:

@@ -100,6 +100,7 @@ class Pull:
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
     stripes: Stripes | None = None  # None if this node has no zone
     newer: Record | None = None
+    has_moved: bool = False  # It took over the slot of an earlier version (see `lifecycle`).
     from_bucket: bool = False  # The manifest and the chunks come from the bucket, as if copied locally.
     search_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0

@@ -257,9 +257,9 @@ class HolderSearch:
         self._sources = sources
 
     def tell(self, pull: Pull, now: float) -> Out:
-        """Send our `Interest` to the linked holders and to neighbours."""
+        """Send our `Interest` to the linked holders and to neighbours. They keep the version for us then."""
         settings = self._settings
-        if pull.count < settings.swarm_chunks:
+        if pull.count < settings.swarm_chunks and not pull.has_moved:
             return []
         if pull.contacted is None:
             pull.contacted = {}

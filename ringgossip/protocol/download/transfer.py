@@ -67,6 +67,7 @@ class Transfer:
         wanters: Callable[[Record], Sequence[PeerId]] = lambda record: (),
         quotas: Quotas | None = None,
         substitute: Callable[[Record], Record | None] = lambda record: record,
+        is_requested: Callable[[Record], bool] = lambda record: False,
         bucket: BucketSource | None = None,
         lag: Lag | None = None,
     ) -> None:
@@ -76,6 +77,7 @@ class Transfer:
         `wanters` lists the members that download each routine version at once.
         `suspected` returns whether a peer is suspected to be down; it is then tried last, not excluded.
         `substitute` maps a version that no living member holds to the one to download instead, if any.
+        `is_requested` returns whether a caller needs exactly this version, and no later one.
         """
         self._settings = settings
         self._rules = rules
@@ -148,6 +150,7 @@ class Transfer:
             scheduler=scheduler,
             search=search,
             finalising=finalising,
+            is_requested=is_requested,
         )
         self.phases = phases = Phases(
             inventory=inventory,
