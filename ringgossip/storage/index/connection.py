@@ -2,6 +2,8 @@
 
 Writes are queued and share one transaction, and therefore one fsync (WAL with synchronous=FULL). A thread
 that needs a result drains the queue itself, because a handoff to another thread costs more than most queries.
+Only one thread at a time tries to commit. The others wait beside it, so that none waits for a further fsync
+once its own writes are durable, and reads get their turn between two commits.
 A background thread commits the remaining writes shortly afterwards. A failed operation rolls back only its
 own changes.
 
@@ -51,7 +53,9 @@ class Pending(Generic[T]):
 
     __slots__ = ("__weakref__", "_commit", "answer", "done", "problem", "work")
 
-    def __init__(self, work: Callable[[sqlite3.Connection], T], commit: Callable[[], None]) -> None:
+    def __init__(
+        self, work: Callable[[sqlite3.Connection], T], commit: "Callable[[Pending[T]], None]"
+    ) -> None:
         self.work = work
         self._commit = commit
         self.answer: T | None = None
@@ -61,7 +65,7 @@ class Pending(Generic[T]):
     def result(self) -> T:
         """Wait for the commit and return the result; raises `StoreError` on a disk error."""
         if not self.done:
-            self._commit()
+            self._commit(self)
         if self.problem is not None:
             raise self.problem
         return cast(T, self.answer)
@@ -79,6 +83,8 @@ class Index:
         self._queue: deque[Pending[Any]] = deque()
         self._uncommitted: list[Pending[Any]] = []
         self._connection_lock = threading.Lock()  # held by the thread that uses the connection
+        self._commit_ended = threading.Condition()
+        self._is_committing = False
         self._closing = threading.Lock()
         self._closed, self._written = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="ringgossip index", daemon=True)
@@ -162,7 +168,22 @@ class Index:
             self._written.clear()
             self._commit()
 
-    def _commit(self) -> None:
+    def _commit(self, awaited: Pending[Any] | None = None) -> None:
+        """Commit the queued operations, unless another thread's commit completes `awaited` first."""
+        with self._commit_ended:
+            while self._is_committing:
+                self._commit_ended.wait()
+                if awaited is not None and awaited.done:
+                    return
+            self._is_committing = True
+        try:
+            self._commit_queued()
+        finally:
+            with self._commit_ended:
+                self._is_committing = False
+                self._commit_ended.notify_all()
+
+    def _commit_queued(self) -> None:
         with self._connection_lock:
             self._perform()
             if self._uncommitted:
