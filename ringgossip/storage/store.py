@@ -654,6 +654,10 @@ class Store:
         except OSError as problem:
             raise store_error(problem, f"the damaged copy of {record.key.text} cannot be removed") from None
 
+    def sync_seconds(self) -> float:
+        """Return how long a sync of this disk takes now. Never blocks."""
+        return self._index.sync_seconds()
+
     def unsure(self) -> tuple[int, int]:
         """Return how many changed, moved or restored copies are still to be hashed, and their bytes."""
         places = self._holdings.table.unsure()

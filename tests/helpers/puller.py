@@ -57,6 +57,8 @@ class Puller:
         self.bases: dict[bytes, Manifest] = {}  # new root -> manifest of its delta base
         self.elsewhere: dict[bytes, int] = {}  # chunks that can be copied
         self.refusal: str | None = None
+        self.requested: set[Record] = set()  # the versions that a caller needs exactly
+        self.held_up: list[Effect] | None = None  # what a busy disk has yet to do; None: it is idle
         rng = Random(seed)
         self.rules = rules_of(
             ME, rng, settings=RuleSettings(bandwidth=Bandwidth(receive_bytes_per_second=rate))
@@ -73,6 +75,7 @@ class Puller:
             name_of=lambda peer: peer.hex()[:2],
             suspected=suspected.__contains__,
             now=self.now,
+            is_requested=self.requested.__contains__,
         )
         self.log: list[Effect | Notice] = []
         self.finished: list[Record] = []
@@ -84,6 +87,8 @@ class Puller:
         while queue:
             effect = queue.pop(0)
             match effect:
+                case Reserve() | BeginPartial() if self.held_up is not None:
+                    self.held_up.append(effect)
                 case Reserve():
                     root = effect.record.root
                     if self.refusal is not None:
@@ -121,6 +126,11 @@ class Puller:
         return seen
 
     # --- inputs -----------------------------------------------------------------------------------
+
+    def catch_up(self) -> None:
+        """Let a busy disk finish the work that it has, and become idle."""
+        effects, self.held_up = self.held_up or [], None
+        self.see(effects)
 
     def link(self, *peers: PeerId) -> None:
         for peer in peers:

@@ -75,6 +75,7 @@ def test_no_problem(changes: dict[str, Any]) -> None:
             "nothing_arrives",
             ["m/b/m", "why"],
         ),
+        ({"missing": 1, "last_completed": None, "disk_wait": 4.5}, "nothing_arrives", ["disk", "4.50 s"]),
         ({"missing": 1, "failed": 6}, "transfers_fail", ["6", "16"]),
         ({"rejected": 2, "worst_server": "vast-3"}, "bad_chunks", ["vast-3"]),
         ({"storage": ("/data", 990.0), "missing": 2}, "disk_failed", ["/data"]),

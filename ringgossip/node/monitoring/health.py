@@ -7,7 +7,7 @@ from typing import Any
 import trio
 
 from ringgossip._base.clock import wall_time
-from ringgossip._base.text import count_text
+from ringgossip._base.text import count_text, seconds_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
@@ -50,6 +50,7 @@ class Facts:
     deferred: tuple[str, float] | None  # (why a snapshot is deferred, since when)
     checking: int = 0  # copies in a moved or restored data folder that await verification
     seeds_from_bucket: bool = False  # no `seeds:` are configured, but a bucket is
+    disk_wait: float | None = None  # the time of a sync, if all running downloads wait for our disk
     refuses_members: bool = False  # `peer_too_old` then says why this node may be alone
 
 
@@ -96,6 +97,11 @@ def _not_arriving(facts: Facts, window: float) -> Iterator[Problem]:
         remedy = "bring a holder back: `ringgossip artifacts` lists the holders"
         if facts.stalled and facts.stalled[2] is Stall.BUDGET:
             remedy = "wait, or raise `budget:` there and send SIGHUP"
+        if facts.disk_wait is not None:
+            why = (
+                f"the downloads wait for this node's disk, where a sync takes {seconds_text(facts.disk_wait)}"
+            )
+            remedy = "check that disk and its load"
         text = f"nothing arrived for {quiet:.0f} s while {_artifacts_are(facts.missing)} missing"
         yield problem("nothing_arrives", f"{text} ({why or 'no reachable node serves them'})", remedy)
     elif facts.failed > facts.succeeded / 2:
@@ -216,6 +222,7 @@ class Watch:
             refuses_members=bool(query.refused()),
             missing=missing,
             moving=self._moving(),
+            disk_wait=self._disk_wait(),
             last_completed=max(tally.last_completed or self._complete_at, self._complete_at),
             succeeded=sum(tally.outcomes.values()),
             failed=len(tally.outcomes) - sum(tally.outcomes.values()),
@@ -248,6 +255,12 @@ class Watch:
         """Return the kinds that our own node metadata refuses for lack of disk space."""
         own = next((member.facts for member in members if member.name == self._engine.core.name), None)
         return () if own is None else tuple(kind for kind, code in own.refuses if code == "disk")
+
+    def _disk_wait(self) -> float | None:
+        pulls = self._engine.core.query.pulls()
+        if pulls and all(pull.awaits_disk for pull in pulls):
+            return self._engine.store.sync_seconds()
+        return None
 
     def _moving(self) -> bool:
         """Return whether chunks have arrived since the last check, or within `_ACTIVITY_WINDOW`."""

@@ -4,13 +4,16 @@ from typing import Final
 
 import trio
 
-from ringgossip._base.text import seconds_text
+from ringgossip._base.text import count_text, seconds_text
 from ringgossip.node.engine import Engine
 from ringgossip.node.unsent import UnsentData
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.lateness import Late, Lateness
 
 _MAX_LAG: Final = 60.0  # seconds; a longer lag is a warning
+_SLOW_SYNC: Final = 0.05  # seconds; an idle hard disk takes less
+_SLOW_DOWNLOAD: Final = 2.0  # seconds; a download that is younger does not show a busy disk
+_SPARE_THE_DISK: Final = "if this lasts, reduce the load on that disk, or put `data:` on another"
 
 
 class NodeLag:
@@ -19,6 +22,7 @@ class NodeLag:
     def __init__(self, engine: Engine, unsent: UnsentData) -> None:
         self._me = engine.core.me
         self._query = engine.core.query
+        self._sync_seconds = engine.store.sync_seconds
         self._unsent = unsent
         self._lateness = Lateness(self._query.arrears)
 
@@ -32,7 +36,21 @@ class NodeLag:
         return max(self._unsent.lag(), 0.0 if late is None else late.seconds)
 
     def problems(self) -> list[Problem]:
-        """Return a warning with the cause for each direction in which the lag is too long."""
+        """Return a warning for each direction in which the lag is too long, and a note on a busy disk."""
+        return [*self._warnings(), *self._busy_disk()]
+
+    def _busy_disk(self) -> list[Problem]:
+        began_by = trio.current_time() - _SLOW_DOWNLOAD
+        waiting = [pull for pull in self._query.pulls() if pull.awaits_disk]
+        if self._sync_seconds() < _SLOW_SYNC or not any(pull.started_at <= began_by for pull in waiting):
+            return []
+        downloads = count_text(len(waiting), "download waits", "downloads wait")
+        return [problem("disk_busy", f"{downloads} for this node's disk{self._sync_text()}", _SPARE_THE_DISK)]
+
+    def _sync_text(self) -> str:
+        return f", where a sync takes {seconds_text(self._sync_seconds())}"
+
+    def _warnings(self) -> list[Problem]:
         found = self._unsent.problems()
         late = self._lateness.worst(trio.current_time())
         if late is None or late.seconds <= _MAX_LAG:
@@ -47,6 +65,8 @@ class NodeLag:
         text = f"{record.key.text} is {seconds_text(late.seconds)} late here: {cause}"
         if self._query.arrears.lacks_room(record):
             return problem("lagging", text, "free some space on this disk")
+        if self._query.awaits_disk(record.key) and self._sync_seconds() >= _SLOW_SYNC:
+            return problem("lagging", text + self._sync_text(), _SPARE_THE_DISK)
         if self._query.lag.is_overloaded:
             return problem("lagging", text, "this peer gets too little CPU time: check the machine's load")
         return problem(

@@ -10,6 +10,8 @@ from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.supply import NO_HOLDER, Supply
 
+_DISK = "this node's disk"
+
 
 class Progress:
     """Read-only questions about active and waiting downloads."""
@@ -75,21 +77,10 @@ class Progress:
         """Describe a wanted artifact's progress and estimated time; empty if it is not wanted."""
         pull = self._slots.by_key.get(key)
         if pull is not None:
-            names = (
-                "the bucket"
-                if pull.from_bucket
-                else names_text(sorted(map(self._supply.name_of, pull.holders)))
-            )
-            share = 100 * pull.bytes_done() // max(pull.record.size, 1)
-            done = f"{bytes_text(pull.bytes_done())} of {bytes_text(pull.record.size)} ({share} %) are here"
-            refused = f" But {self.refusals(pull)}." if self.refusals(pull) else ""
-            if not names:
-                return f"{done}, but no peer that has the rest is reachable."
-            left = _time_left(pull.record.size - pull.bytes_done(), pull.meter.rate)
-            return f"It is coming from {names}{left}: {done}.{refused}"
+            return self._progress_of_pull(pull)
         parked = self._backlog.unserved.get(key)
         if parked is not None:
-            return f"It waits for a source: {parked.refusals or NO_HOLDER}."
+            return f"It waits for a source: {parked.refusals or self.why_unserved(parked.record)}."
         record = self._backlog.queue.get(key)
         if record is None:
             refusal = self._backlog.backoff.waiting.get(key)
@@ -104,7 +95,38 @@ class Progress:
         before = [*(pull.record for pull in pulls), *self._backlog.queue.before(key)]
         size = record.size + sum(ahead.size for ahead in before) - sum(pull.bytes_done() for pull in pulls)
         turn = f"after {files_text(ahead.kind for ahead in before)}" if before else "next"
+        if self.awaits_disk(key):
+            return f"It comes {turn}, and the running downloads wait for {_DISK}."
         return f"It comes {turn}{_time_left(size, sum(pull.meter.rate for pull in pulls))}."
+
+    def _progress_of_pull(self, pull: Pull) -> str:
+        if pull.awaits_disk:
+            return f"It waits for {_DISK}."
+        size, stored = pull.record.size, pull.bytes_done()
+        done = f"{bytes_text(stored)} of {bytes_text(size)} ({100 * stored // max(size, 1)} %) are here"
+        if pull.from_bucket:
+            names = "the bucket"
+        elif pull.holders:
+            names = names_text(sorted(map(self._supply.name_of, pull.holders)))
+        elif (cause := self.why_unserved(pull.record)) != NO_HOLDER:
+            return f"{done}, but {cause}."
+        else:
+            return f"{done}, but no peer that has the rest is reachable."
+        refused = f" But {self.refusals(pull)}." if self.refusals(pull) else ""
+        return f"It is coming from {names}{_time_left(size - stored, pull.meter.rate)}: {done}.{refused}"
+
+    def awaits_disk(self, key: ArtifactKey) -> bool:
+        """Return whether an artifact's download waits for our disk, or for the slots of others that do."""
+        if (pull := self._slots.by_key.get(key)) is not None:
+            return pull.awaits_disk
+        if key not in self._backlog.queue or self._backlog.queue.is_deferred(key):
+            return False
+        pulls = self._slots.by_root.values()
+        return 2 * sum(pull.awaits_disk for pull in pulls) > len(pulls)
+
+    def why_unserved(self, record: Record) -> str:
+        """Describe why no peer offers a version."""
+        return self._supply.why_unserved(record)
 
     def refusals(self, pull: Pull) -> str:
         """Describe which holders are refusing to serve, and their reasons."""

@@ -175,6 +175,15 @@ class Pull:
         self.meter.restart(now)
 
     @property
+    def awaits_disk(self) -> bool:
+        """Whether its next step depends only on our own disk."""
+        if self.phase is Phase.PULLING:
+            return bool(self.copying) and not (self.needed or self.asked or self.from_bucket)
+        if self.phase is Phase.RESERVING:
+            return not self.from_bucket  # This phase includes reading the manifest from the bucket.
+        return self.phase is not Phase.MANIFEST
+
+    @property
     def complete(self) -> bool:
         """Whether every chunk is stored and verified."""
         return self.phase is Phase.PULLING and not self.needed and not self.copying and not self.asked

@@ -115,8 +115,16 @@ class Supply:
 
     def _why_stalled(self, pull: Pull) -> str:
         if not pull.holders:
-            return self.exclusions(self.holders(pull.record), pull.record) or NO_HOLDER
+            return self.why_unserved(pull.record)
         return self.refusals(pull.holders, pull.record) or "no holder answers"
+
+    def why_unserved(self, record: Record) -> str:
+        """Describe why no peer offers a version. A linked holder may have replaced it a moment ago."""
+        linked = list(filter(self.is_linked, self.holders(record)))
+        if not linked:
+            return NO_HOLDER
+        names = names_text(sorted(map(self.name_of, linked)))
+        return self.exclusions(linked, record) or f"this version is not offered by {names}"
 
     def exclusions(self, peers: Iterable[PeerId], record: Record) -> str:
         """Describe which of these peers keep the record's kind from us; empty if none does."""

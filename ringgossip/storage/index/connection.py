@@ -2,10 +2,12 @@
 
 Writes are queued and share one transaction, and therefore one fsync (WAL with synchronous=FULL). A thread
 that needs a result drains the queue itself, because a handoff to another thread costs more than most queries.
-Only one thread at a time tries to commit. The others wait beside it, so that none waits for a further fsync
-once its own writes are durable, and reads get their turn between two commits.
 A background thread commits the remaining writes shortly afterwards. A failed operation rolls back only its
 own changes.
+
+On a busy disk one commit follows another, and each holds the connection for a whole fsync. So only one thread
+at a time tries to commit, and the others return as soon as their own writes are durable. After a slow commit
+that has held up a read, the next one pauses. A job with ten reads would otherwise wait for ten commits.
 
 The locking mode is exclusive, which needs no shared memory, so the index also works on NFS.
 """
@@ -19,6 +21,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from time import monotonic, sleep
 from typing import Any, Final, Generic, TypeVar, cast
 
 from ringgossip._base.compat import SQLITE_DAMAGE, sqlite_code
@@ -37,6 +40,10 @@ _APPLICATION: Final = 0x52474F53  # SQLite application_id; distinguishes the ind
 _EXCLUSIVE: Final = "PRAGMA locking_mode=EXCLUSIVE"
 _QUEUE: Final = 4096
 _COMMIT_DELAY: Final = 0.05  # commit delay for writes that no caller waits for
+_SLOW_COMMIT: Final = 0.02  # seconds
+_READ_PAUSE_SHARE: Final = 0.25  # of a slow commit's duration
+_MAX_READ_PAUSE: Final = 0.05  # seconds
+_TIMED_COMMITS: Final = 5  # Their median hides a checkpoint, which takes several syncs.
 _CHECK_UP_TO: Final = 256 * 2**20  # Larger indexes skip the startup check, which reads everything.
 
 
@@ -85,6 +92,11 @@ class Index:
         self._connection_lock = threading.Lock()  # held by the thread that uses the connection
         self._commit_ended = threading.Condition()
         self._is_committing = False
+        self._changes_before = 0  # the connection's count of changed rows when the transaction began
+        self._sync_began: float | None = None
+        self._has_held_up_read = False  # the running commit
+        self._paused_until = 0.0
+        self._sync_times: tuple[float, ...] = (0.0,)
         self._closing = threading.Lock()
         self._closed, self._written = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="ringgossip index", daemon=True)
@@ -128,6 +140,8 @@ class Index:
 
     def read(self, work: Callable[[sqlite3.Connection], T], *, stale: bool = False) -> T:
         """Run read-only `work` without waiting for a sync. With `stale`, skip the queued writes."""
+        if self._sync_began is not None:
+            self._has_held_up_read = True
         with self._connection_lock:
             self._require_open()
             if not stale:
@@ -139,6 +153,13 @@ class Index:
                 if self._has_failed or not self._connection.in_transaction:
                     self._end(problem)  # SQLite has rolled back the uncommitted writes.
                 raise self._explained(problem) from None
+
+    def sync_seconds(self) -> float:
+        """Return how long a sync takes now, judged by the latest commits. Never blocks."""
+        began = self._sync_began
+        running = 0.0 if began is None else monotonic() - began
+        times = sorted(self._sync_times)
+        return max(running, times[len(times) // 2])
 
     def close(self) -> None:
         """Commit the queued operations and close the file."""
@@ -177,6 +198,8 @@ class Index:
                     return
             self._is_committing = True
         try:
+            if (pause := self._paused_until - monotonic()) > 0:
+                sleep(pause)
             self._commit_queued()
         finally:
             with self._commit_ended:
@@ -188,11 +211,25 @@ class Index:
             self._perform()
             if self._uncommitted:
                 try:
-                    self._connection.execute("COMMIT")
+                    self._commit_timed()
                 except sqlite3.Error as problem:
                     self._end(problem)
                 else:
                     self._end(None)
+
+    def _commit_timed(self) -> None:
+        has_written = self._connection.total_changes != self._changes_before  # Otherwise there is no sync.
+        self._has_held_up_read = False
+        began = self._sync_began = monotonic()
+        try:
+            self._connection.execute("COMMIT")
+        finally:
+            self._sync_began = None
+        seconds = monotonic() - began
+        if has_written:
+            self._sync_times = (*self._sync_times, seconds)[-_TIMED_COMMITS:]
+        if self._has_held_up_read and seconds >= _SLOW_COMMIT:
+            self._paused_until = monotonic() + min(_MAX_READ_PAUSE, _READ_PAUSE_SHARE * seconds)
 
     def _perform(self) -> None:
         """Run the queued operations in the open transaction, or in a new one.
@@ -211,6 +248,7 @@ class Index:
             connection = self._connection
             if not connection.in_transaction:
                 connection.execute("BEGIN")
+                self._changes_before = connection.total_changes
             connection.execute("SAVEPOINT work")
             failure = None
             try:

@@ -5,7 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from waiting import TIMEOUT
+from waiting import TIMEOUT, until
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import NoRoom
@@ -79,3 +79,69 @@ def test_closing_keeps_what_any_thread_has_written(index, tmp_path):
     database = sqlite3.connect(tmp_path / "index.db")
     assert sorted(numbers(database)) == list(range(501))
     database.close()
+
+
+class SlowCommits:
+    """Holds up each commit of an index until the test lets it end."""
+
+    def __init__(self, index):
+        self.began, self.may_end = threading.Semaphore(0), threading.Semaphore(0)
+        index.read(lambda database: database.set_trace_callback(self._trace))
+
+    def _trace(self, statement):
+        if statement == "COMMIT":
+            self.began.release()
+            self.may_end.acquire(timeout=TIMEOUT)
+
+
+def test_writer_does_not_wait_for_the_commit_after_its_own(index):
+    commits = SlowCommits(index)
+    first, second = index.call(write(1)), index.call(write(2))
+    with ThreadPoolExecutor(2) as threads:
+        committer = threads.submit(first.result)
+        assert commits.began.acquire(timeout=TIMEOUT)
+        waiter = threads.submit(second.result)
+        later = index.call(write(3))
+        threading.Timer(0.05, commits.may_end.release, [2]).start()
+        assert (committer.result(), waiter.result()) == (1, 1)
+    assert not later.done
+
+
+def test_time_of_a_sync_comes_from_commits_that_wrote(index, monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr("ringgossip.storage.index.connection.monotonic", lambda: now[0])
+
+    def commit(work, seconds):
+        def trace(statement):
+            now[0] += seconds * (statement == "COMMIT")
+
+        index.read(lambda database: database.set_trace_callback(trace))
+        index.ask(work)
+
+    for number, seconds in enumerate((0.5, 9.0, 0.5)):
+        commit(write(number), seconds)
+    for _ in range(5):
+        commit(numbers, 0.0)
+    assert index.sync_seconds() == 0.5
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_read", "pauses"), [(0.1, True, 1), (0.1, False, 0), (0.001, True, 0)]
+)
+def test_commit_pauses_only_after_a_slow_one_that_held_up_a_read(
+    index, monkeypatch, seconds, is_read, pauses
+):
+    now, slept = [0.0], []
+    monkeypatch.setattr("ringgossip.storage.index.connection.monotonic", lambda: now[0])
+    monkeypatch.setattr("ringgossip.storage.index.connection.sleep", slept.append)
+    commits = SlowCommits(index)
+    with ThreadPoolExecutor(2) as threads:
+        threads.submit(index.ask, write(1))
+        assert commits.began.acquire(timeout=TIMEOUT)
+        if is_read:
+            threads.submit(index.read, numbers)
+            until(lambda: index._has_held_up_read)
+        now[0] += seconds
+        commits.may_end.release(2)
+    index.ask(write(2))
+    assert len(slept) == pauses
