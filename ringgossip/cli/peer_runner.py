@@ -6,9 +6,10 @@ immediately.
 """
 
 import contextlib
+import gc
 import os
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -32,12 +33,13 @@ if TYPE_CHECKING:
 
     from ringgossip.cli.event_summary import EventSummary
     from ringgossip.config import PeerConfig
-    from ringgossip.node.event_listeners import Listener
+    from ringgossip.node.event_listeners import Listener, Selects
     from ringgossip.node.joining import Joining
     from ringgossip.node.peer import Peer
 
 _ALONE_WARNING_DELAY = 10.0  # seconds until a peer that has found no other member logs a warning
 _STOP_MARGIN = 15.0  # seconds that systemd is asked to wait beyond the drain
+_MAX_UNLOGGED = 2**18  # events that wait for the JSON log; a lost member can cause one for each of its files
 _FLUSH_TIMEOUT = 0.5  # seconds to wait at shutdown for a slow reader of the events
 
 
@@ -53,6 +55,28 @@ def run(
 
     `on_open` is called once, before the peer is announced as ready.
     """
+    with _without_collection():
+        return _run(joining, journal, as_json, verbose, flags, on_open)
+
+
+@contextlib.contextmanager
+def _without_collection() -> Iterator[None]:
+    """Collect no garbage until `tune_for_peer`. The imports make thousands of objects, and all stay."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+def _run(
+    joining: "Joining",
+    journal: Journal,
+    as_json: bool,
+    verbose: bool,
+    flags: Mapping[str, Any],
+    on_open: "Callable[[Peer], None]",
+) -> int:
     import trio
 
     from ringgossip.cli.data_disk import check_data_disk
@@ -204,12 +228,15 @@ class _PeerRunner:
         from ringgossip.service.host import open_peer
 
         tune_for_peer()
+        gc.enable()
         summary = EventSummary()
         async with (
             open_peer(self._config, embedded=False, more_calls=self._stop_requests.calls) as peer,
             peer.listen_for_log(selects=lambda _: self._as_json) as events,
-            peer.listen_for_log(selects=None if self._verbose else summary.passes) as news,
+            peer.listen_for_log(selects=self._selection(summary)) as news,
         ):
+            if self._journal.as_json:
+                news.capacity = _MAX_UNLOGGED
             if not self._ready:
                 self._opened(peer)
             self._ready = True
@@ -234,6 +261,16 @@ class _PeerRunner:
                 nursery.cancel_scope.cancel()
         # After a stop request that came just now, reopen too: the peer must still drain.
         return not stops
+
+    def _selection(self, summary: "EventSummary") -> "Selects | None":
+        """Return which events get a line in the log; None for all. Only the log for people is summarised."""
+        from ringgossip.cli.event_text import is_news
+
+        if self._verbose:
+            return None
+        if self._journal.as_json:
+            return is_news
+        return summary.passes
 
     async def _hand_over(self, peer: "Peer") -> None:
         """Hand our data to other nodes, and note for `ringgossip stop` what stayed behind."""
@@ -321,9 +358,10 @@ class _PeerRunner:
             while True:
                 with trio.move_on_after(INTERVAL) as interval:
                     await has_ended.wait()
-                for line in summary.take():
-                    await log(*line)
-                if not interval.cancelled_caught:
+                is_last = not interval.cancelled_caught
+                for line in summary.take(is_last=is_last):
+                    await log(line.text, line.level, {})
+                if is_last:
                     return
 
         has_ended = trio.Event()

@@ -23,7 +23,7 @@ class Listener:
     def __init__(self, most: int = MAX_WAITING, selects: Selects | None = None) -> None:
         """Events that `selects` rejects take no room in the queue, so a flood of them displaces nothing."""
         self._selects = selects
-        self._most = most
+        self.capacity = most
         self.on_taken: Callable[[Event], None] = lambda _: None  # is called before each event is yielded
         self._events: deque[Event] = deque()
         self._missed = self._taken = 0
@@ -34,7 +34,7 @@ class Listener:
         """Queue an event without blocking."""
         if self._selects is not None and not self._selects(event):
             return
-        if len(self._events) >= self._most:
+        if len(self._events) >= self.capacity:
             self._events.popleft()
             self._missed += 1
         if not self._events:

@@ -3,7 +3,7 @@
 import trio
 
 from ringgossip.cli.event_summary import EventSummary
-from ringgossip.events import ArtifactLost, PeerLost, VersionLost
+from ringgossip.events import ArtifactLost, PeerLost, PeerRecovered, VersionLost
 from ringgossip.node.event_listeners import EventBus
 
 
@@ -15,13 +15,31 @@ def test_events_are_counted_by_type_and_author():
     summary = EventSummary()
     assert sum(map(summary.passes, [*lost("a", 400), *lost("b", 3), VersionLost("games/a/x", 2, 1)])) == 9
     [line] = summary.take()
-    assert (line.level, line.fields["event"], line.fields["similar"]) == ("warning", "ArtifactLost", 394)
+    assert line.level == "warning" and "394 more" in line.text
 
 
 def test_group_is_logged_in_full_again_only_after_a_quiet_interval():
     summary = EventSummary()
     lines = [(sum(map(summary.passes, lost("a", count))), len(summary.take())) for count in (9, 9, 0, 2)]
     assert lines == [(5, 1), (0, 1), (0, 0), (2, 0)]
+
+
+def test_recoveries_of_an_overloaded_cluster_get_one_line_a_minute():
+    summary = EventSummary()
+    logged, lines = 0, []
+    for _ in range(32):
+        logged += sum(summary.passes(PeerRecovered(name)) for name in "abc")
+        lines += summary.take()
+    assert (logged, len(lines)) == (5, 5)
+    [last] = summary.take(is_last=True)
+    assert "5 more" in last.text
+
+
+def test_return_of_a_lost_member_is_logged_among_many_recoveries():
+    summary = EventSummary()
+    assert sum(summary.passes(PeerRecovered("a")) for _ in range(9)) == 5
+    events = [PeerLost("b"), PeerRecovered("b"), PeerRecovered("b")]
+    assert list(map(summary.passes, events)) == [True, True, False]
 
 
 def test_flood_displaces_no_line_and_programs_get_every_event():

@@ -226,6 +226,20 @@ def test_a_log_in_json_has_date_level_and_the_fields_of_events(
     assert last["level"] == "error" and str(tmp_path / "bob-data") in last["message"]
 
 
+def test_a_log_in_json_has_the_event_of_each_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_cluster(tmp_path, "alice")
+    monkeypatch.setenv("RINGGOSSIP_LOG", "json")
+    alice = PeerProcess(write_config(tmp_path, "alice")).ready()
+    try:
+        for number in range(8):
+            (model := tmp_path / f"{number}.pth").write_bytes(bytes([number]) * 100)
+            alice.client.publish("models", model, copies=0)
+            alice.client.withdraw(f"models/alice/{model.name}")
+        until(lambda: alice.err.read_text().count('"ArtifactWithdrawn"') == 8)
+    finally:
+        alice.kill()
+
+
 def test_join_with_a_file_name_suggests_the_at_sign(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
