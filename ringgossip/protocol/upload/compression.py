@@ -24,6 +24,7 @@ from ringgossip.content.chunks import MIN_CHUNK_SIZE
 from ringgossip.content.manifest import page_changes
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import SendPages
+from ringgossip.protocol.upload.link_speed import SMALL_CHUNK
 from ringgossip.wire.messages import Page
 
 _Key = tuple[PeerId, int, int]  # identifies a granted chunk: (peer, request number, chunk index)
@@ -32,7 +33,6 @@ _Content = tuple[bytes, bool, float, bool]
 
 _MAX_RATE = 1e9  # bytes per second; bounds a sample in which the socket was never full
 _SMALL_TRANSFER = 4 * 2**20  # bytes; compressing them takes 20 ms
-_SMALL_CHUNK = 64 * 1024  # the chunk size of databases and growing files
 # Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
 # It is also below the speed at which one core encodes byte planes.
 SLOW_LINE = 50e6
@@ -94,7 +94,7 @@ def pays_off(*, is_fast: bool, is_priced: bool, has_base: bool, chunk_size: int,
     """Return whether to try compressing a chunk, after `sent` bytes of its content went to this peer."""
     if is_priced:
         return True  # The bytes are limited or budgeted, or cross zones.
-    if has_base and chunk_size <= _SMALL_CHUNK:
+    if has_base and chunk_size <= SMALL_CHUNK:
         return True  # A few changed pages: the delta is tiny, and quick to make.
     if sent < _SMALL_TRANSFER:
         return True  # Most versions of a growing file end here, and a fleet sends many.

@@ -357,6 +357,7 @@ class Serving:
             self._waiting[requester.peer] = requester
             if not requester.granted:
                 self._resume(requester, message.root, now)
+        requester.speed.expect(record.chunk_size)
         absent = []
         bases = _bases(message.indices, self._base_hashes(requester.peer, record, message.bases))
         for index in indices:
@@ -636,8 +637,9 @@ class Serving:
         lagging = self._lag.slack > 0
         requester.line.moved(length, seconds, now, lagging)
         guesses = requester.speed.guesses(is_local=requester.rtt < LOCAL_RTT, length=length, saved=saved)
-        waited = seconds if guesses else max(seconds, now - requester.measured_at)
-        requester.speed.add(length, waited, lagging, guesses)
+        elapsed = now - requester.measured_at
+        waited = seconds if guesses else max(seconds, elapsed)
+        requester.speed.add(length, waited, lagging, guesses, elapsed)
         requester.measured_at = now
 
     def chunk_unreadable(

@@ -95,6 +95,34 @@ def test_busy_machine_expects_less_of_its_compressor(lagging: bool) -> None:
     assert speed.is_fast is lagging
 
 
+@pytest.mark.parametrize(
+    ("chunk_size", "first_sample", "rate", "is_fast"),
+    [
+        pytest.param(65536, 64 * MIB, 160e6, True, id="above a gigabit"),
+        pytest.param(65536, 64 * MIB, 117e6, False, id="a gigabit"),
+        pytest.param(65536, 4 * MIB, 160e6, False, id="only guessed"),
+        pytest.param(MIB, 64 * MIB, 160e6, False, id="large chunks"),
+    ],
+)
+def test_small_chunks_stay_raw_on_a_confirmed_link_above_a_gigabit(
+    chunk_size: int, first_sample: int, rate: float, is_fast: bool
+) -> None:
+    speed = LinkSpeed()
+    speed.expect(chunk_size)
+    speed.add(first_sample, 0.0, is_guess=True)
+    elapsed = 64 * MIB / rate
+    speed.add(64 * MIB, 0.8 * elapsed, is_guess=True, elapsed=elapsed)
+    assert speed.is_fast is is_fast
+
+
+def test_database_stays_raw_when_its_receiver_slows_down_a_little() -> None:
+    sender = Sender()
+    for _ in range(2):
+        sender.compressed_share()
+    sender.link_rate = 160e6
+    assert [sender.compressed_share() for _ in range(2)] == [0, 0]
+
+
 def test_wrong_guess_ends_although_each_transfer_is_short() -> None:
     speed = LinkSpeed()
     speed.add(64 * MIB, 0.0)
