@@ -358,7 +358,9 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--minutes", type=float)
     parser.add_argument(
-        "--released", default=os.environ.get("RINGGOSSIP_RELEASED_0_10"), help="a Python with the last release"
+        "--released",
+        default=os.environ.get("RINGGOSSIP_RELEASED_0_10"),
+        help="a Python with the last release",
     )
     parser.add_argument("--logs", type=Path, help="keep the peers' logs in this new folder")
     options = parser.parse_args()

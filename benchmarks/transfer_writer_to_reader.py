@@ -7,6 +7,7 @@ other settings are the defaults. Each round starts new peers and sends:
 small       a safetensors file of 20 MB in bf16, written in place; then another. A mirror's first save waits
             until the folder is quiet, and shows the peer when the next one is complete
 checkpoint  after a tiny first save, one of 1 GB; then its successor, in which 1 % of the weights have moved
+link        the same with new peers, whose player has `link: true`
 database    the first copy of 1 GB of games, moved into the player's folder
 arrays      a compressed npz of 1 GB, whose one array is about seven times as large, moved into a folder
 
@@ -16,7 +17,7 @@ what users run, and from a daemon, which encrypts nothing. With several `--round
 median. CPU is that of both peers and their helpers, until a second after the delivery. Every copy is compared
 with its source. Needs numpy, and ten times `--mb` of disk.
 
-    python benchmarks/transfer_writer_to_reader.py                 one round: 4 minutes
+    python benchmarks/transfer_writer_to_reader.py                 one round: 5 minutes
     python benchmarks/transfer_writer_to_reader.py --only small
     python benchmarks/transfer_writer_to_reader.py --quick         4 MB, 1 round: a self-check
 """
@@ -43,7 +44,7 @@ from _cluster import RunningPeer, cluster, scratch, wait_until
 from _report import progress, skipped, table
 from _rsync import rsync_daemon, ssh_server
 
-CASES = ("small", "checkpoint", "database", "arrays")
+CASES = ("small", "checkpoint", "link", "database", "arrays")
 _SMALL_MB = 20
 _MB = 10**6  # also the size of one tensor
 _SQLITE_HEADER = 100  # A replica's header differs: it has no WAL.
@@ -123,7 +124,7 @@ class Pair:
 
 
 @contextlib.contextmanager
-def running_pair(top: Path, *, is_quick: bool) -> Iterator[Pair]:
+def running_pair(top: Path, *, is_quick: bool, links: bool) -> Iterator[Pair]:
     with contextlib.ExitStack() as stack:
         work = stack.enter_context(scratch(str(top)))
         for folder in "saved", "loaded", "played", "learned", "exported", "imported":
@@ -135,7 +136,8 @@ def running_pair(top: Path, *, is_quick: bool) -> Iterator[Pair]:
         )
         player = (
             f"share: [{{kind: games, folder: {work}/played}}]\n"
-            f"deliver: [{{kind: models, folder: {work}/loaded}}, {{kind: npz, folder: {work}/imported}}]\n"
+            f"deliver: [{{kind: models, folder: {work}/loaded{', link: true' if links else ''}}},"
+            f" {{kind: npz, folder: {work}/imported}}]\n"
         )
         url = stack.enter_context(rsync_daemon(work))[1] if shutil.which("rsync") else ""
         ssh = stack.enter_context(ssh_server(work)) if url else ""
@@ -155,14 +157,15 @@ def one_round(pair: Pair, cases: list[str], megabytes: int, database: Path) -> I
         yield f"a mirror's first save, {small} MB", pair.follow(saved / "policy-1.safetensors", loaded)
         save_model(saved / "policy-2.safetensors", small, seed=1)
         yield "its next save", pair.follow(saved / "policy-2.safetensors", loaded)
-    if "checkpoint" in cases:
+    if "checkpoint" in cases or "link" in cases:
+        setting = ", `link: true`" if "link" in cases else ""
         time.sleep(pair.quiet)  # Otherwise the small model would be a usual part of these saves.
         save_model(saved / "step-0.safetensors", 1, seed=3)
         pair.follow(saved / "step-0.safetensors", loaded)
         save_model(saved / "step-1.safetensors", megabytes, seed=2)
-        yield f"a checkpoint of {megabytes:,} MB", pair.follow(saved / "step-1.safetensors", loaded)
+        yield f"a checkpoint of {megabytes:,} MB{setting}", pair.follow(saved / "step-1.safetensors", loaded)
         save_model(saved / "step-2.safetensors", megabytes, seed=2, moved=0.01)
-        yield "its successor", pair.follow(saved / "step-2.safetensors", loaded)
+        yield f"its successor{setting}", pair.follow(saved / "step-2.safetensors", loaded)
     if "database" in cases:
         source = shutil.copyfile(database, pair.work / database.name).rename(pair.work / "played/games.db")
         yield f"a database of {megabytes:,} MB", pair.follow(source, pair.work / "learned")
@@ -186,11 +189,13 @@ def main() -> int:
         database = top / "games.db"
         if "database" in options.only:
             _games.build(database, megabytes * _MB)
-        for _ in range(options.rounds):
+        unlinked = [case for case in options.only if case != "link"]
+        linked = [case for case in options.only if case == "link"]
+        for cases in filter(None, [unlinked, linked] * options.rounds):
             if not options.quick:
                 subprocess.run(["sync", "-f", top], check=True)
-            with running_pair(top, is_quick=options.quick) as pair:
-                for title, sample in one_round(pair, options.only, megabytes, database):
+            with running_pair(top, is_quick=options.quick, links=cases is linked) as pair:
+                for title, sample in one_round(pair, cases, megabytes, database):
                     samples.setdefault(title, []).append(sample)
                     progress(f"{title}: {sample.seconds:.2f} s, ssh {sample.ssh_seconds:.2f} s")
     head = [
