@@ -26,6 +26,7 @@ from pathlib import Path
 from statistics import median
 from unittest import mock
 
+import yaml
 from _cluster import cluster, scratch, wait_until
 from _games import SCHEMA, insert_game
 from _report import progress, skipped, table
@@ -43,8 +44,8 @@ def slowed_trainer(work: Path) -> Iterator[Path]:
     player = f"drain_seconds: 0\nshare: [{{kind: games, folder: {work}/played}}]\n"
     with contextlib.ExitStack() as stack:
         with mock.patch.dict(os.environ, LD_PRELOAD=str(library), SYNC_DELAY_FILE=str(delay)):
-            [first] = stack.enter_context(cluster(work, 1, trainer, prefix="trainer", settle=0.0))
-        port = int(first.client.members()[0]["address"].rpartition(":")[2])
+            stack.enter_context(cluster(work, 1, trainer, prefix="trainer", settle=0.0))
+        port = int(yaml.safe_load((work / "trainer-0.yaml").read_text())["listen"].rpartition(":")[2])
         stack.enter_context(cluster(work, 1, player, prefix="player", seed=port, want="", settle=0.0))
         yield delay
 
