@@ -109,7 +109,7 @@ def test_small_chunks_stay_raw_on_a_confirmed_link_above_a_gigabit(
 ) -> None:
     speed = LinkSpeed()
     speed.expect(chunk_size)
-    speed.add(first_sample, 0.0, is_guess=True)
+    speed.add(first_sample, 0.0, is_guess=first_sample < 64 * MIB)
     elapsed = 64 * MIB / rate
     speed.add(64 * MIB, 0.8 * elapsed, is_guess=True, elapsed=elapsed)
     assert speed.is_fast is is_fast
