@@ -95,6 +95,7 @@ CODES: Final = {
     "holders_awaited": NOTE,
     "keep_reached": NOTE,
     "games_hidden": NOTE,
+    "disk_busy": NOTE,
     "not_followed": NOTE,
     "copied_whole": NOTE,
     "artifacts_lost": NOTE,

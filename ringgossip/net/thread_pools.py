@@ -279,7 +279,8 @@ class ThreadPools:
         self.copiers = self._add("copy", 2)
         self.finishers = self._add("finish", 4)
         # The work of both for small changes, which must not wait for the checks of four large arrays.
-        self.updaters = self._add("update", 4)
+        # One thread for each slot of an update: on a busy disk they all wait for syncs, and share them.
+        self.updaters = self._add("update", 12)
         # Batches of tiny files; one batch starts while another waits for the disk.
         self.tiny = self._add("tiny", 2)
         self.publishers = self._add("publish", 2)

@@ -57,6 +57,19 @@ def test_only_the_last_two_versions_stay_everywhere(copies, kept):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_older_version", [False, True])
+def test_download_that_is_outranked_leaves_no_partial_file(has_older_version):
+    world = trainers(3, reader(FLAT, down=2_000_000.0, ephemeral=True), copies=0)
+    if has_older_version:
+        turns(world, 0)
+    world.publish(0, "models", NAME, size=200_000_000)
+    world.run(4.0)
+    [root] = partials = world.nodes[3].disk.partials
+    turns(world, 1, 2)
+    assert root not in partials
+
+
+@pytest.mark.slow
 def test_second_round_arrives_everywhere_and_is_reduced_again():
     world = trainers(5)
     turns(world, 0, 1, 2, 3)

@@ -100,6 +100,7 @@ class Pull:
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
     stripes: Stripes | None = None  # None if this node has no zone
     newer: Record | None = None
+    has_moved: bool = False  # It took over the slot of an earlier version (see `lifecycle`).
     from_bucket: bool = False  # The manifest and the chunks come from the bucket, as if copied locally.
     search_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0
@@ -172,6 +173,15 @@ class Pull:
         self.phase = Phase.PULLING
         self.last_progress = now
         self.meter.restart(now)
+
+    @property
+    def awaits_disk(self) -> bool:
+        """Whether its next step depends only on our own disk."""
+        if self.phase is Phase.PULLING:
+            return bool(self.copying) and not (self.needed or self.asked or self.from_bucket)
+        if self.phase is Phase.RESERVING:
+            return not self.from_bucket  # This phase includes reading the manifest from the bucket.
+        return self.phase is not Phase.MANIFEST
 
     @property
     def complete(self) -> bool:

@@ -272,6 +272,7 @@ class Machines:
             wanters=lambda record: self.audience.wanters(record),
             quotas=self.quotas,
             substitute=Substitution(catalog, flags, versions, placement).substitute,
+            is_requested=lambda record: self.older_versions.is_fetching(record),
             bucket=self.pending_fetches,
             lag=membership.lag,
         )

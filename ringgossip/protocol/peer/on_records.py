@@ -258,9 +258,13 @@ def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
         return []
     if change.wanted:
         return m.transfer.want(record, now)
+    begun = m.transfer.wanted(record.key)
     if m.versions.visible(record.key):
         m.backups.holders_changed(record, now)
-    elif (begun := m.transfer.wanted(record.key)) and m.backups.is_needless(record):
+    elif begun and m.backups.is_needless(record):
+        return m.transfer.unwant(record.key, now) + m.transfer.discard(begun.root)
+    if begun and change.code != "disk" and m.rules.is_outranked_for(m.me, record):
+        # A new player began this model before it knew the later ones. The download will never be resumed.
         return m.transfer.unwant(record.key, now) + m.transfer.discard(begun.root)
     # A full disk stops only downloads that have not begun; running ones already have their space.
     return m.transfer.unwant(record.key, now, running=change.code != "disk")

@@ -201,6 +201,7 @@ class Queries(MemberQueries):
         self.arrears = Arrears(context, wanters=m.audience.wanters)
         self.pulls = m.transfer.pulls
         self.is_small_download = m.transfer.is_small
+        self.awaits_disk = m.transfer.progress.awaits_disk
         self.refused_downloads = m.transfer.progress.refused
         self.transfers = views.transfers
         self.uploads = views.uploads

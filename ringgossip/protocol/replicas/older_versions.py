@@ -310,6 +310,11 @@ class OlderVersions:
         self._due = min(self._due, now + _FETCH_LAPSES)
         return out + self._transfer.want(record, now)
 
+    def is_fetching(self, record: Record) -> bool:
+        """Return whether a caller waits for exactly this version."""
+        fetch = self._fetches.get(record.key)
+        return fetch is not None and fetch.record == record
+
     def arrived(self, record: Record, now: float) -> None:
         """Handle a completed version: if it was fetched, free the artifact's download slot."""
         fetch = self._fetches.get(record.key)

@@ -289,7 +289,7 @@ class Explainer:
             queued, pull = blocked
             names = names_text(sorted(map(self._name_of, pull.holders)))
             why = self._transfer.progress.refusals(pull) or (
-                f"no answer from {names}" if names else NO_HOLDER
+                f"no answer from {names}" if names else self._transfer.progress.why_unserved(pull.record)
             )
             text = (
                 f"downloads are blocked: {queued} queued behind {len(self._transfer.pulls())} stalled "
