@@ -371,5 +371,8 @@ class _PeerRunner:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(log_summaries)
             async for event in news:
-                await log(sentence(event), level(event), event.as_dict())
+                fields = event.as_dict()
+                if "artifact" in fields:
+                    fields["similar"] = 0  # A released key: how many more events this line stands for.
+                await log(sentence(event), level(event), fields)
             has_ended.set()

@@ -28,8 +28,6 @@ from ringgossip.cli.app import app
 from ringgossip.simulation import read_story
 
 CONFIGURATIONS = ("node.yaml", "variables: ")
-# 0.10.0 left events out of the log for programs, and counted them in such lines. That log is now complete.
-ENDED = {"a summary in RINGGOSSIP_LOG=json"}
 PAGES = ("/", "/health", "/status", "/metrics", "/cluster", "/cluster/live", "/cluster/artifacts")
 
 
@@ -398,8 +396,10 @@ def test_answers_of_commands_pages_and_python_calls(sandbox: Sandbox) -> None:
     tour.monitoring()
     tour.collecting_a_table()
     tour.first_machine()
+    logged = (line for line in sandbox.lines("a", "err") if {"similar", "sequence"} <= line.keys())
+    tour.facts.answer("a summary in RINGGOSSIP_LOG=json", next(logged))
     assert tour.facts.losses() == {}
-    unchecked = tour.facts.recorded.keys() - tour.facts.lost.keys() - ENDED
+    unchecked = tour.facts.recorded.keys() - tour.facts.lost.keys()
     assert [subject for subject in unchecked if not subject.startswith(("ringgossip", *CONFIGURATIONS))] == []
 
 
