@@ -133,6 +133,7 @@ class Witness:
         machine.known, machine.collects = disk.records, spec.rules.collects
         machine.files = {path.removeprefix(USER_FOLDER): root for path, root in disk.user_files.items()}
         machine.retention, machine.copies = spec.rules.retention, spec.rules.copies
+        machine.repair_after = spec.rules.repair_after_seconds
         if (bucket := spec.rules.bucket) is not None and bucket.write:
             kinds = ("games", "models") if bucket.kinds is None else bucket.kinds
             machine.stores = [kind for kind in kinds if kind in machine.reads]
@@ -232,6 +233,8 @@ class Witness:
         if holding is not None and holding.record.root == effect.record.root:
             self._gives_up(node, holding.record)
             require_history(self.oracle, node.name, holding.record)
+            if isinstance(effect, Evict):
+                self.outcome.keepers.evicted(node.name, holding.record)
 
     def _remembers(self, node: Node, effect: Remember) -> None:
         """For all other guarantees, a copy that goes into the trash is removed."""

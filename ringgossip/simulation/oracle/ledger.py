@@ -54,6 +54,7 @@ class Machine:
     files: Mapping[str, bytes] = field(default_factory=dict)  # the content of its user's models, by name
     retention: Sequence[RetentionRule] = ()
     copies: int = 1
+    repair_after: float = 0.0  # seconds for which it waits for an absent holder
     collects: bool = False
     is_short_of_room: bool = False  # A story has limited its disk or its quota.
     limits_history: bool = False  # A story has set `history_bytes`.

@@ -1,7 +1,7 @@
 """The guarantees that hold in the end, once faults have stopped and the cluster has had time."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from ringgossip.config.settings import RetentionRule
@@ -9,6 +9,7 @@ from ringgossip.content.pointers import target_of
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.kinds import KINDS
 from ringgossip.simulation.oracle.folders import Folder
+from ringgossip.simulation.oracle.keepers import Keepers
 from ringgossip.simulation.oracle.ledger import Cause, Machine, is_safe, matching, series_of
 from ringgossip.simulation.oracle.safety import BUCKET, UNCOVERED, Oracle, Violation, label
 
@@ -23,6 +24,7 @@ class Shown:
     collected: set[int] | None = None  # the games in its collected database, if it has one
     explains_expiry: bool = False  # `status` says why nothing can expire
     explains_keep: bool = False  # `status` says why `keep:` cannot evict
+    lost: Sequence[Record] = ()  # what `artifacts` lists as lost, also with a fallback
 
 
 class Outcome:
@@ -35,6 +37,7 @@ class Outcome:
         self._storing: dict[tuple[str, Record], float] = {}  # since when an uploading node shows such an end
         self._stored: dict[ArtifactKey, Record] = {}  # ends that a node has had the time to store
         self.folders: dict[str, Folder] = {}  # by machine
+        self.keepers = Keepers(oracle)
 
     def _running(self) -> list[Machine]:
         return [machine for machine in self._oracle.machines.values() if machine.running]
@@ -73,10 +76,12 @@ class Outcome:
         for here in self._running():
             yield from self._counting(here, shown[here.name])
             yield from self._listing(here)
+            yield from self._lost(here, shown[here.name])
             yield from self.folders[here.name].violations()
             yield from self._space(here, shown[here.name])
             yield from self._offloaded(here)
         yield from self._games(shown)
+        yield from self.keepers.violations()
 
     def _counting(self, here: Machine, shown: Shown) -> Iterator[Violation]:
         oracle, ledger = self._oracle, self._ledger
@@ -131,6 +136,14 @@ class Outcome:
             if not (newest.life.pinned or newest.life.is_exempt) and self._is_outnumbered(here, newest):
                 detail = f"{here.name} lists {label(newest)}"
                 yield Violation("space_returns", "`newest` leaves too many names", detail)
+
+    def _lost(self, here: Machine, shown: Shown) -> Iterator[Violation]:
+        """Check that nothing is listed as lost whose content a running node holds under that name."""
+        held = {(copy.key, copy.root) for machine in self._running() for copy in machine.held}
+        for record in shown.lost:
+            if (record.key, record.root) in held and record.kind in here.reads:
+                detail = f"{label(record)} on {here.name}"
+                yield Violation("reports_true", "an artifact with a copy is listed as lost", detail)
 
     def _is_ended_in_bucket(self, record: Record) -> bool:
         end = self._stored.get(record.key)

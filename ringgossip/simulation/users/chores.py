@@ -149,4 +149,5 @@ class Chores:
             self.collected if spec.rules.collects else None,
             explains_expiry="expiry_blocked" in codes,
             explains_keep="keep_blocked" in codes or ("keep_reached" in codes and core.query.has_share()),
+            lost=[view.record for view in core.query.artifacts() if view.lost or view.fallback],
         )
