@@ -86,6 +86,7 @@ class Disk:
     lost: dict[tuple[ArtifactKey, int], None] = field(default_factory=dict)  # copies lost to faults
     tearing: bool = False  # The next crash leaves torn (partly written) chunks.
     ignores_sync: bool = False  # Syncs report success but do nothing.
+    is_busy: bool = False  # Its syncs are so slow that downloads wait for them before they can begin.
     write_error: str | None = None  # Every write fails with this reason while it is set.
     unreadable: bool = False  # Every read fails while this is set.
     false_chunks: float = 0.0  # The fraction of chunks that a Byzantine peer serves with wrong bytes.

@@ -144,6 +144,10 @@ class DiskEffects:
 
     # --- partial downloads ------------------------------------------------------------------------
 
+    def _seconds_for_index(self) -> float:
+        """Return how long it takes to use the index. On a busy disk, another job's commit holds its lock."""
+        return _READY_SECONDS + (self.disk.times.sync if self.disk.is_busy else 0.0)
+
     def _reserve(self, effect: core.Reserve) -> None:
         disk, root = self.disk, effect.record.root
 
@@ -153,7 +157,7 @@ class DiskEffects:
                 return self._core().reserve_refused(root, refusal, now)
             return self._core().reserved(root, disk.manifests.get(root), now, disk.older(effect.record))
 
-        self.later(_READY_SECONDS, answer)
+        self.later(self._seconds_for_index(), answer)
 
     def _find_pages(self, effect: core.FindPages) -> None:
         def answer(now: float) -> list[Effect]:
@@ -183,7 +187,7 @@ class DiskEffects:
             self.sync_soon()
             return self._core().chunks_copied(root, done, failed, now)
 
-        self.later(_READY_SECONDS, ready)
+        self.later(self._seconds_for_index(), ready)
 
     # --- complete copies --------------------------------------------------------------------------
 

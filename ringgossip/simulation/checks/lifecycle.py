@@ -30,7 +30,7 @@ def is_lasting(spec: PeerSpec) -> bool:
     return not spec.ephemeral and not spec.joined
 
 
-def _takes_all(spec: PeerSpec, kind: str) -> bool:
+def takes_all(spec: PeerSpec, kind: str) -> bool:
     """Return whether a peer's configuration makes it keep a copy of every artifact of a kind."""
     wants = spec.role == "training" if spec.rules.want is None else kind in spec.rules.want
     wants = wants and Reader(spec.name, spec.reads).may_read_kind(kind)
@@ -121,7 +121,7 @@ class LifecycleChecks:
             sources = [one.disk for one in lasting if world.network.reachable(node.index, one.index)]
             for key, sequence in self._reached.items():
                 held = node.disk.newest(key)
-                if held >= sequence or node.paused or not _takes_all(world.specs[node.index], key.kind):
+                if held >= sequence or node.paused or not takes_all(world.specs[node.index], key.kind):
                     continue
                 if any(disk.holds(key, sequence) for disk in sources):
                     state = (node.index, key, held)

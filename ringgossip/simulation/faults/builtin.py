@@ -332,7 +332,7 @@ class LostWrites(Fault):
 
 @dataclass(frozen=True, slots=True)
 class SlowDisk(Fault):
-    """Every sync takes `sync` seconds, as on a worn or shared disk."""
+    """Every sync takes `sync` seconds, as on a worn or shared disk. Downloads wait for it to begin."""
 
     peer: int
     sync: float = 0.5
@@ -344,6 +344,7 @@ class SlowDisk(Fault):
 
         def put(syncs: list[float]) -> None:
             disk.times = replace(disk.times, sync=max(syncs, default=usual.sync))
+            disk.is_busy = bool(syncs)
 
         return world.faults.overlap("slow disk", self.peer, self.sync, put)
 

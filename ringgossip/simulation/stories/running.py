@@ -28,6 +28,7 @@ from ringgossip.simulation.checks.invariants import (
 )
 from ringgossip.simulation.checks.lifecycle import LifecycleChecks, health_problems
 from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks, target_problems
+from ringgossip.simulation.checks.progress import ProgressChecks
 from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import as_data, draw_plan
 from ringgossip.simulation.kernel import TraceLine, reduced_gc
@@ -204,6 +205,7 @@ class Runner:
         if {"no_needless_copy", "lag_recovers"} & {*story.promises.always, *story.promises.eventually}:
             self._cost = CostChecks(self.world, story.promises.always)
             self._problems["lag_recovers"] = self._cost.lag_problems
+        self._growth = ProgressChecks(self.world) if "files_advance" in story.promises.always else None
         # In large clusters a check of everything takes longer than simulating a second.
         self._check_interval = 0.5 if len(story.specs) <= 64 else len(story.specs) / 128
         self._check_interval *= max(1.0, story.settings.membership.probe_interval)  # Less happens per second.
@@ -297,9 +299,12 @@ class Runner:
             self._lifecycle.check()
         if self._cost is not None:
             self._cost.check()
+        if self._growth is not None:
+            self._growth.check()
         if (witness := self.users.witness) is not None:
             witness.updated_oracle()
             witness.outcome.note_ends()
+            witness.outcome.keepers.check()
         self.world.checks.user_files_untouched()
         for name, problems in self._story.hooks.always.items():
             if found := problems(self.world):

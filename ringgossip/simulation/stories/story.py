@@ -83,6 +83,7 @@ OPTIONAL = {
     "obtainable": "a version that reached a lasting node is available until it is superseded or expires",
     "last_copy": "nothing that reached a lasting node loses its last copy before it expires",
     "no_needless_copy": "a member that returns in time causes no whole copy while the data is safe",
+    "files_advance": "while a disk is slow, each growing file keeps advancing on the nodes that want it",
 }
 
 EVENTUALLY = {
@@ -112,6 +113,7 @@ _ADVICE = {
     "last_copy": "every disk with a copy was lost: keep copies on more lasting nodes",
     "level": "disks keep filling: add a `retention` rule, or run for three times the longest lifetime",
     "no_needless_copy": "a node took an absent holder's place: can it reach the other holders?",
+    "files_advance": "a growing file stood still: is a link too slow, or a disk full?",
     "lag_recovers": "games are still late: does the workload go on for a minute after the last fault?",
     "healthy": "`ringgossip status` would report this: is a lasting node gone, or `copies` too high?",
 }
