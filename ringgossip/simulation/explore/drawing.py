@@ -7,7 +7,9 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, TypeVar
 
+from ringgossip.simulation.explore.busy_disks import draw_busy_disk
 from ringgossip.simulation.explore.disturbances import draw_disturbances
+from ringgossip.simulation.explore.keepers import KeeperDrawing
 from ringgossip.simulation.explore.programs import ProgramDrawing
 from ringgossip.simulation.kernel import derive
 
@@ -26,6 +28,8 @@ _QUIET = 16.0  # seconds after the last step, in which a node that is alone begi
 _STORING = 50.0  # seconds without a step, in which the bucket gets everything
 _DEADLINE = 240
 _HOURS = 8 * 3600
+# These seeds are regression tests, so a new family of stories takes none of them.
+_SETTLED = (range(200), range(700_000, 700_300))
 
 MODEL, SERIES, DATABASE = "best.pth", "step-*", "*.db"
 LOG, POINTER = "train.log", "latest"
@@ -510,6 +514,11 @@ def _kind(subject: str) -> str:
 def draw(seed: int, *, with_programs: bool = True) -> Data:
     """Return the story of a seed, as the data of a story file."""
     name = {"story": f"explored_{seed}"}
+    is_free = with_programs and not any(seed in seeds for seeds in _SETTLED)
+    if is_free and seed % 29 in (3, 15, 25):
+        return name | KeeperDrawing(Random(derive(seed, "keepers")), SETTINGS).story()
+    if is_free and seed % 29 == 8:
+        return name | draw_busy_disk(Random(derive(seed, "busy disk")), SETTINGS["membership"])
     if with_programs and seed % 23 == 20:
         return name | draw_disturbances(Random(derive(seed, "disturbances")), SETTINGS["membership"])
     return name | _Drawing(seed, with_programs=with_programs).story()
