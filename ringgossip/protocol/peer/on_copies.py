@@ -31,6 +31,7 @@ from ringgossip.events import (
     StorageTrouble,
 )
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import (
     Cause,
     Drop,
@@ -176,8 +177,11 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
     if not m.inventory.holds(record):
         return out
     m.clean_ups.losing(record)
+    was_predecessor = m.versions.is_predecessor(record)
     m.versions.lost(record)
     out += no_longer_held(m, record, now)
+    if was_predecessor and KINDS[record.kind].has_games and not m.versions.is_ours(record):
+        out += m.earlier.fetch(record, now)  # A reader may have written to it through a second path.
     if record.origin == m.name:
         out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
     if deleted:
@@ -215,6 +219,8 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     # A move into the trash is reported only if it takes the file away from readers. They already do not get
     # an outranked copy, or one that is *set aside*: deleted by its author, but kept here for `rollback`.
     was_delivered = newest and not is_outranked and not m.undo.is_set_aside(record.key)
+    if leaving.cause is Cause.KEEP:
+        m.growing.evicting(record, now)
     m.versions.lost(record, let_go=True)
     out: Out = []
     if newest:
