@@ -19,9 +19,11 @@ from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.core import Cause, RemoveCopy
+from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.policy.members import Members
+from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.awaiting import Awaiting
 from ringgossip.protocol.replicas.backups import Backups
 from ringgossip.protocol.replicas.claims import Claim
@@ -261,6 +263,16 @@ BUGS = {
         "scanned",
         lambda original: lambda *arguments: original(*arguments)[:0],
     ),
+    "keepers_of_deleted_games_are_not_replaced": Bug(
+        "nothing_lost: evicted games went with their last keeper",
+        EarlierVersions,
+        "_may_be_evicted",
+        returns(False),
+    ),
+    "keepers_refuse_an_amendment": Bug(
+        "reports_true: an artifact with a copy is listed as lost", Rules, "_renews_our_copy", returns(False)
+    ),
+    "download_of_a_live_file_never_moves": Bug("files_advance", Lifecycle, "may_move", returns(False)),
     "absent_holder_is_replaced_at_once": Bug("no_needless_copy", Awaiting, "holders", returns([])),
     "fields_of_a_newer_release_are_refused": Bug("L1", codec.Decoder, "read", ignores_extended_messages),
     "rewritten_log_is_appended_to": Bug(

@@ -14,9 +14,12 @@ pytestmark = pytest.mark.slow
 KNOWN = known_failures(Path(__file__).with_name("known"))
 # Seeds, and how many saves the mirrors without commits group wrongly in them. A count may fall, but not rise.
 GATE = {"1..45": 5}
+# Keepers that are lost in turn, replaced players, and a busy disk. No seed below 200 draws those.
+GATE_OF_KEEPERS = {"211 228 257 264 334 409": 0}
 RELEASE = {
     "46..110": 2,
     "111..180": 6,
+    "240 269 286 356 385 443 450 518 525 566 595 605 634 653": 0,
     "700000..700074": 0,
     "700075..700149": 2,
     "700150..700224": 6,
@@ -33,13 +36,13 @@ def seeds_of(text: str) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    "seeds", [*GATE, *(pytest.param(seeds, marks=pytest.mark.release) for seeds in RELEASE)]
+    "seeds", [*GATE, *GATE_OF_KEEPERS, *(pytest.param(seeds, marks=pytest.mark.release) for seeds in RELEASE)]
 )
 def test_fixed_seeds_keep_every_guarantee(seeds: str) -> None:
     batch = sweep(EXPLORATION, seeds_of(seeds), Here())
     assert batch.passed, [*((outcome.seed, outcome.detail) for outcome in batch.failed), batch.differing]
     wrong = {seed: outcome.measures.get("wrong_groupings", 0) for seed, outcome in batch.outcomes.items()}
-    assert sum(wrong.values()) <= (GATE | RELEASE)[seeds], {
+    assert sum(wrong.values()) <= (GATE | GATE_OF_KEEPERS | RELEASE)[seeds], {
         seed: count for seed, count in wrong.items() if count
     }
     if seeds in GATE:
