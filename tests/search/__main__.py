@@ -34,9 +34,9 @@ from tests.search.databases import READERS
 from tests.search.drawing import draw
 from tests.search.fixed import FIXED, RUNS
 from tests.search.history import Finding
-from tests.search.hosts import HostSteps
 from tests.search.playing import Play
 from tests.search.programs import ACCIDENTS, ROTATIONS
+from tests.search.replacements import ReplacementSteps
 from tests.search.seeding import fix_order_of_sets
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
@@ -161,7 +161,8 @@ def _story_file(path: Path) -> Path:
     story = yaml.safe_load(path.read_text())
     if not (isinstance(story, dict) and {"peers", "workload"} <= story.keys()):
         raise argparse.ArgumentTypeError(f"{path} holds no story: only a run that fails prints one")
-    if unknown := [word for step in story["workload"] for word in step if not hasattr(HostSteps, word)]:
+    words = (word for step in story["workload"] for word in step)
+    if unknown := [word for word in words if not hasattr(ReplacementSteps, word)]:
         raise argparse.ArgumentTypeError(f"{path}: {unknown[0]} is not a step in tests/search/steps.py")
     return path
 

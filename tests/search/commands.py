@@ -7,6 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import trio
+
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN
 from ringgossip._base.log import log
 from ringgossip.cli import start
@@ -109,8 +111,16 @@ class ImportedMachine(Machine):
         self.games = self.work / "data"
         self.played: set[str] = set()  # the ids of the games in the files to which its programs have written
         self.models: list[tuple[float, str]] = []  # what its programs have saved, and when
+        self._make_folders()
+
+    def _make_folders(self) -> None:
         for folder in "games", "selfplay", "training":
-            (self.games / folder).mkdir(parents=True)
+            (self.games / folder).mkdir(parents=True, exist_ok=True)
+
+    async def run(self, task_status: trio.TaskStatus[None]) -> None:
+        if not self.exists:  # It may replace a lost machine.
+            self._make_folders()
+        await super().run(task_status)
 
     def entries(self) -> dict:
         host = HostRules(name=self.name, role=self.settings["role"], path="work")

@@ -2,7 +2,8 @@
 
 Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`runs.py`). Those four
 and two others run `start` and `join`, with default settings. In one, a trainer commits (`commits.py`).
-Every seventh seed has network volumes. Every eleventh of a hunt has imported hosts (`hosts.py`).
+Every seventh seed has network volumes. Every eleventh of a hunt has imported hosts (`hosts.py`). Of
+the others there, four in 23 have replaced hosts, lost keepers or a busy disk (`replacements.py`).
 """
 
 import json
@@ -18,6 +19,7 @@ from tests.search.commits import draw_commits
 from tests.search.fleets import draw_fleet
 from tests.search.hosts import draw_hosts
 from tests.search.programs import CHECKPOINT, REPORT, SIDECAR, WAYS
+from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements
 from tests.search.runs import draw_run, with_commands
 from tests.search.steps import Steps
 
@@ -28,6 +30,7 @@ _INSTEAD = {"partition": "restart", "pause": "restart", "enroll": "restart"}
 _MAX_MACHINES = 4
 _FIRST_HUNTED = 1_000_000  # Lower seeds keep their stories, whose wrong groupings are counted.
 _NEXT_CANDIDATE = 1_000_003  # added to a seed whose story has more machines
+_BY_REMAINDER = {1: draw_replacements, 7: draw_keepers, 12: draw_replacements, 18: draw_busy_disk}  # of 23
 
 Step = tuple[str, Data]
 
@@ -166,6 +169,8 @@ class _Drawing:
 def draw(seed: int) -> Data:
     if seed >= _FIRST_HUNTED and seed % 11 == 0:
         return draw_hosts(seed)
+    if seed >= _FIRST_HUNTED and seed % 23 in _BY_REMAINDER:
+        return _BY_REMAINDER[seed % 23](seed)
     story = _draw(seed)
     if seed % 3 == 0 and "command" not in story["peers"][0]:
         choice = Random(seed).choice

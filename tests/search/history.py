@@ -56,9 +56,26 @@ class Item:
         return self.written_at >= other.saved_at - (_SETTLING if is_higher else 0)
 
 
+@dataclass
+class Game:
+    """One game with an id, in the stories of `replacements.py`."""
+
+    host: str
+    path: str
+    played_at: float
+    superseded_at: float = math.inf  # when a later machine of that name began the file again
+    is_deleted: bool = False  # by a clean-up
+    may_be_lost: bool = False  # Its machine was lost before it had to be sent.
+
+    @property
+    def file(self) -> str:
+        return f"{self.host}/{self.path}"
+
+
 class History:
     def __init__(self) -> None:
         self.items: dict[str, Item] = {}  # by label
+        self.games: dict[str, Game] = {}  # by id
         self.states: set[bytes] = set()  # each finished state of each file
         self.stumps: set[bytes] = set()  # what Ctrl-C left of a file
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte

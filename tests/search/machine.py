@@ -91,6 +91,7 @@ class Machine:
         self.exists = False
         self.starts = 0
         self.started_at = 0.0
+        self.data_folder_since = 0.0
         self.is_leaving = False
         self.has_run_gc = False
         self.was_filled = False  # The story has filled its disk, at any time.
@@ -182,6 +183,8 @@ class Machine:
         """Run the peer until `stop` is called."""
         for kind in KINDS:
             (self.work / kind).mkdir(parents=True, exist_ok=True)
+        if not self.data.exists():
+            self.data_folder_since = trio.current_time()
         self.starts += 1
         if self.starts == 1:
             started_machines().append(self)

@@ -24,10 +24,11 @@ from tests.search.extracts import DeletedGames, Extractions, UnsentGames
 from tests.search.files import MEMORY
 from tests.search.going_back import EarlierModels
 from tests.search.history import Finding, History
-from tests.search.hosts import HostOracle, HostSteps
+from tests.search.hosts import HostOracle
 from tests.search.machine import Machine
 from tests.search.oracle import Oracle, is_busy
 from tests.search.programs import ACCIDENTS
+from tests.search.replacements import ReplacementOracle, ReplacementSteps
 from tests.search.reserves import LastCheckpoints
 from tests.search.seeding import seeded
 
@@ -85,9 +86,7 @@ class Play(logging.Handler):
             for machine, reserved in zip(machines, ports, strict=True):
                 machine.ports = reserved
             self._machines = {machine.name: machine for machine in machines}
-            has_commits = any("commit" in step for step in self.story["workload"])
-            oracle = HostOracle if any(isinstance(host, ImportedMachine) for host in machines) else Oracle
-            self._oracle = (CommitOracle if has_commits else oracle)(machines, self._bucket, self.history)
+            self._oracle = self._oracle_class()(machines, self._bucket, self.history)
             self._checkpoints = LastCheckpoints(machines, self.history)
             self._unsent_games = UnsentGames(self.history)
             self._deleted_games = DeletedGames(self.history)
@@ -112,6 +111,16 @@ class Play(logging.Handler):
                     machine.programs.recorders.close()
         return list({(one.fault, one.name, one.is_guess): one for one in reversed(self._findings)}.values())
 
+    def _oracle_class(self) -> type[Oracle]:
+        words = {word for step in self.story["workload"] for word in step}
+        if "commit" in words:
+            return CommitOracle
+        if "record" in words:
+            return ReplacementOracle
+        if any(isinstance(host, ImportedMachine) for host in self._machines.values()):
+            return HostOracle
+        return Oracle
+
     def _clock_offset(self) -> float:
         """Return how far the virtual wall clock is ahead of the kernel's.
 
@@ -131,7 +140,7 @@ class Play(logging.Handler):
                 if machine.name not in latecomers:
                     await peers.start(machine.run)
             peers.start_soon(self._read)
-            steps = HostSteps(self._machines, self._bucket, self._disks, self.history, peers)
+            steps = ReplacementSteps(self._machines, self._bucket, self._disks, self.history, peers)
             async with trio.open_nursery() as users:
                 for word, keys in sorted(script, key=lambda step: step[1]["at"]):
                     await trio.sleep_until(max(keys["at"], trio.current_time() + 0.001))

@@ -20,6 +20,7 @@ from ringgossip._base import clock
 _MIN_JUMP = 0.1  # Timers that are this close fire together, which saves turns of the event loop.
 _KERNEL_TICK = 0.012
 _BUCKET = "bucket"  # This pool's jobs wait for the event loop, so they need a thread.
+_SYNCING = ("index", "books", "finish", "update", "tiny")
 _THREAD_POLL = 0.1  # real seconds after which a waiting thread reads the clock again
 
 
@@ -90,7 +91,8 @@ class Jobs:
     """The executor of one peer. It delays each job at random, so that the pools overtake each other."""
 
     def __init__(self, random: Random) -> None:
-        self.extra_delay = 0.0
+        self.extra_delay = 0.0  # of some jobs
+        self.sync_delay = 0.0  # of each job that waits for the index or a sync
         self._random = random
         self._queues: dict[str, deque[Callable[[], None]]] = {}
         self._closed = False
@@ -110,7 +112,10 @@ class Jobs:
     async def _work(self, pool: str) -> None:
         queue = self._queues[pool]
         while queue:
-            if delay := self._random.choice((0, 0, 0, 0, 0, 0, self.extra_delay, _MIN_JUMP)):
+            delay = self._random.choice((0, 0, 0, 0, 0, 0, self.extra_delay, _MIN_JUMP))
+            if pool.startswith(_SYNCING):
+                delay += self.sync_delay
+            if delay:
                 await trio.sleep(delay)
             if self._closed or self._is_frozen:
                 return
