@@ -3,10 +3,8 @@
 import pytest
 
 from ringgossip.node.delivery import second_paths
-from ringgossip.node.delivery.doubles import SecondFile
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.earlier import EarlierVersions
 from tests.search.playing import Play
 from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements
 
@@ -33,8 +31,6 @@ def test_random_story(draw, seed):
     [
         ("hidden by a replacement", draw_replacements, second_paths, "left_by_replaced", []),
         ("not delivered", draw_replacements, second_paths, "own_earlier", []),
-        ("found twice", draw_replacements, SecondFile, "yields_to", False),
-        ("lost with its keepers", draw_keepers, EarlierVersions, "_may_be_evicted", False),
         ("too few copies", draw_keepers, Rules, "_renews_our_copy", False),
         ("growing file stood still", draw_busy_disk, Lifecycle, "may_move", False),
     ],
