@@ -434,13 +434,22 @@ class Rules:
         return self._flags.forget_eviction(record.key)
 
     def _is_beyond_keep(self, record: Record) -> bool:
-        if self._is_needed(record):
+        if self._is_needed(record) or self._renews_our_copy(record):
             return False
         if self._flags.is_evicted(record):
             return True
         if not self.settings.keep or self._short.get(record.key) == record.sequence:
             return False
         return self._held_sequence(record.key) < record.sequence and self._would_evict(record)
+
+    def _renews_our_copy(self, record: Record) -> bool:
+        """Return whether a later record has the content of our copy, so that taking it needs no room.
+
+        A replaced player gets a `retention:` rule, and signs its old jobs again without having them. If their
+        keepers skipped those records, no node would hold them: they would seem lost, and never be repaired.
+        """
+        held = self._visible(record.key)
+        return held is not None and held.sequence < record.sequence and held.root == record.root
 
     def asked(self) -> dict[ArtifactKey, tuple[int, str]]:
         """Return the requests as artifact -> (sequence, priority)."""
