@@ -161,6 +161,48 @@ async def test_reader_that_loses_its_data_folder_leaves_no_dangling_second_path(
     await until_async(lambda: files(a) == ["b/s.db"])
 
 
+@on(a=READER | {"deliver": [GAMES | {"link": False}]}, b=PLAIN_PLAYER)
+async def test_copy_at_a_second_path_outlives_the_readers_data_folder(start, a, b):
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    await b.stop()
+    await lose(a, keeps_files=True)
+    await start(a)
+    await trio.sleep(20)
+    await start(b)
+    await trio.sleep(20)
+    await finds(a, *OLD, "new")
+
+
+ONE_COPY = {"copies": 1}
+
+
+@on(a=READER | ONE_COPY, b=PLAIN_PLAYER | ONE_COPY, c=READER | ONE_COPY)
+async def test_reader_that_missed_the_last_games_of_a_replaced_machine_fetches_them(start, a, b, c):
+    play(b, "s.db", *OLD)
+    await finds(c, *OLD)
+    await c.stop(cleanly=True)
+    play(b, "s.db", "last")
+    await finds(a, *OLD, "last")
+    await lose(b)
+    play(b, "s.db", "new")
+    await start(b)
+    await finds(a, *OLD, "last", "new")
+    await start(c)
+    await finds(c, *OLD, "last", "new")
+    assert "games_hidden" not in problems(c)
+
+
+@on(a=READER | ONE_COPY, b=PLAIN_PLAYER | ONE_COPY, c=READER | ONE_COPY)
+async def test_reader_that_joins_after_a_replacement_names_the_hidden_games(start, a, b, c):
+    await lose(c)
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    await start(c)
+    await finds(c, "new")
+    await until_async(lambda: "games/b/s.db@1" in problems(c).get("games_hidden", ""))
+
+
 # --- a replacement's own name -----------------------------------------------------------------------
 
 
@@ -180,6 +222,9 @@ def test_replacement_receives_the_games_of_its_name_beside_its_own(tmp_path, nam
             play(b, name, "new")
         await finds(b, *OLD, "new")
         await finds(a, *OLD, "new")
+        await lose(b)
+        await start(b)
+        await finds(b, *OLD, "new")
 
     story(tmp_path)
 

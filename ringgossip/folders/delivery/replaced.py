@@ -9,6 +9,7 @@ Nothing is published for a second path: it shows a version that this node holds 
 """
 
 import re
+from collections.abc import Iterable
 from itertools import pairwise
 from typing import Final
 
@@ -45,13 +46,14 @@ def _has_games_to_deliver(record: Record) -> bool:
     return record.size > 0 and record.metadata.get("games_total") != 0
 
 
-def left_by_replaced(query: Queries, key: ArtifactKey) -> list[Record]:
+def left_by_replaced(query: Queries, key: ArtifactKey, elsewhere: Iterable[Record] = ()) -> list[Record]:
     """Return the held versions of a name after which another data folder began it again, the latest first.
 
     A file that its user begins again on the same data folder is not among them, nor one that has ended.
+    The versions `elsewhere` are treated as held.
     """
     newest = query.record(key)
-    held = query.held(key)
+    held = [*query.held(key), *elsewhere]
     if newest is None or all(record.store == newest.store for record in held):
         return []
     older = sorted((record for record in held if record != newest), key=lambda record: record.sequence)
@@ -79,9 +81,11 @@ def own_earlier(query: Queries, key: ArtifactKey) -> list[Record]:
 
 
 def outlives_replica(query: Queries, entry: Entry, wall: float) -> bool:
-    """Return whether the copy at a second path stays without its version, as after an eviction by `keep:`."""
+    """Return whether a second path stays without its version, as a copy does after an eviction by `keep:`."""
     newest = query.record(entry.key)
-    if entry.is_link or not entry.contents or newest is None or entry.sequence <= newest.life.since:
+    if newest is None:
+        return True  # The data folder was lost, and the record has yet to come back.
+    if entry.is_link or not entry.contents or 0 < entry.sequence <= newest.life.since:
         return False
     if query.unlisted(newest) is Unlisted.EXPIRED:
         return False

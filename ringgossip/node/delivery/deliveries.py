@@ -13,7 +13,7 @@ from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
 from ringgossip._base.passes import Worklist
 from ringgossip._base.signature import Signature
-from ringgossip._base.text import names_text, quoted
+from ringgossip._base.text import names_text
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import subject_of
@@ -32,19 +32,17 @@ from ringgossip.events import (
     NodeRetired,
     VersionLost,
 )
-from ringgossip.folders.delivery.replaced import left_by_replaced
 from ringgossip.folders.mirror.resuming import partial_steps
 from ringgossip.identity.certificate import allows_kind, rights_text
-from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.delivery.doubles import Doubles
+from ringgossip.node.delivery.hidden_games import HiddenGames
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.written_links import WrittenLinks
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.replicas.predecessors import NOT_COMPARED
 
 _MAX_WARNINGS: Final = 5
 # The events after which another version may count, or be readable here.
@@ -77,6 +75,7 @@ class Deliveries:
         engine.store.users_files = self.local_games.likely_equal
         self.written_links = WrittenLinks(engine, self._all)
         self._doubles = Doubles(engine, lambda: (folder.planner for folder in self._all()))
+        self._hidden_games = HiddenGames(engine, lambda: (folder.second_paths for folder in self._all()))
         self.rules_changed()
         engine.events.subscribe(self._hear)
 
@@ -122,7 +121,13 @@ class Deliveries:
         for rule in self._engine.config.deliver:
             if rule.folder not in self._destinations:
                 destination = Destination(
-                    rule.folder, self._engine, self._commands, self._all, self.local_games, self._doubles
+                    rule.folder,
+                    self._engine,
+                    self._commands,
+                    self._all,
+                    self.local_games,
+                    self._doubles,
+                    self._hidden_games.changed,
                 )
                 # Replace the table, because the threads of shared folders iterate over it.
                 self._destinations = {**self._destinations, rule.folder: destination}
@@ -140,6 +145,7 @@ class Deliveries:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(keep_running, "the commands of `deliver:`", self._commands.run)
                 nursery.start_soon(keep_running, "lines written to replicas", self.written_links.run)
+                nursery.start_soon(keep_running, "the games of replaced machines", self._hidden_games.run)
                 while True:
                     self._stale = trio.Event()
                     is_all_stale, self._is_all_stale = self._is_all_stale, False
@@ -251,7 +257,7 @@ class Deliveries:
             text = f"{names_text(shared)}: a copy in WAL mode, so readers of two versions share journals"
             remedy = "deliver it with `link: true`, or let all programs open it read-only"
             found.append(problem("journals_shared", text, remedy))
-        found += self._hidden_games()
+        found += self._hidden_games.problems()
         config = self._engine.config
         if "models" in {rule.kind for rule in config.deliver} | {share.kind for share in config.share}:
             found += partial_steps(self._engine.core.query.steps, wall_time(), self._mirrored_path)
@@ -261,28 +267,6 @@ class Deliveries:
         rest = sum(len(one.planner.notes) for one in self._all()) - _MAX_WARNINGS
         texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
         return found + [problem("delivery_incomplete", text, "see `ringgossip help rules`") for text in texts]
-
-    def _hidden_games(self) -> list[Problem]:
-        """Return a note on the files of replaced machines that this node holds, and no folder shows."""
-        query = self._engine.core.query
-        # One that has yet to be compared may turn out to have no game of its own.
-        kept = {record for record, stays in query.kept_predecessors() if stays is not NOT_COMPARED}
-        keys = sorted({record.key for record in kept if KINDS[record.kind].has_games})
-        ruled = (key for key in keys if any(folder.planner.rule_for(key) for folder in self._all()))
-        hidden = [
-            record
-            for key in ruled
-            for record in left_by_replaced(query, key)
-            if record in kept and not any(folder.second_paths.shows(record) for folder in self._all())
-        ]
-        if not hidden:
-            return []
-        names = names_text([f"{record.key.text}@{record.sequence}" for record in hidden])
-        text = f"games of replaced machines are kept here, but not delivered: {names}"
-        first = hidden[0]
-        command = f"wait {quoted(first.kind)} {quoted(first.name)} --origin {quoted(first.origin)}"
-        remedy = f"`ringgossip {command} --version {first.sequence}` prints a path to read"
-        return [problem("games_hidden", text, remedy)]
 
     def _mirrored_path(self, record: Record) -> str:
         """Return the path of a file of ours, if only one folder can have it."""

@@ -109,9 +109,11 @@ class Destination:
         all_: Callable[[], Iterable["Destination"]],
         local_games: LocalGames,
         doubles: Doubles,
+        on_mark: Callable[[ArtifactKey], None],
     ) -> None:
         """`all_` returns the destinations of this peer: a pointer and its target may be in different ones."""
         self._all = all_
+        self._on_mark = on_mark
         self.folder = folder
         self.problems: dict[str, str] = {}  # path below the folder -> why it is not delivered
         self.planner = Planner(
@@ -236,6 +238,7 @@ class Destination:
     def mark(self, key: ArtifactKey) -> None:
         """Schedule a check of an artifact's slot."""
         self.planner.mark_artifact(key)
+        self._on_mark(key)
 
     async def hand_over(self, key: ArtifactKey) -> bool:
         """Make a written link at a shared path the user's file; return whether such a link is left."""

@@ -86,6 +86,21 @@ class SecondPaths:
         slot = None if first is None else self._planner.slot_of(entry.key)
         return slot if slot is not None and slot.path == first else None
 
+    def has_rule(self, key: ArtifactKey) -> bool:
+        """Return whether this folder gets an artifact."""
+        return self._planner.rule_for(key) is not None
+
+    def is_due(self, record: Record) -> bool:
+        """Return whether a replaced machine's file belongs at a second path here, unless it is a double."""
+        rule = self._planner.rule_for(record.key)
+        if rule is None or rule.once:
+            return False
+        if record.origin == self._name:
+            return bool(self._shared_paths(record.key)) and not record.life.has_offloaded_games
+        # The path has an earlier state of that file, because this node missed the machine's last games.
+        slot = Slot.of(record.key, rule.by_node)
+        return second_path(slot.path, record) in self._by_first.get(slot.path, ())
+
     def shows(self, record: Record) -> bool:
         """Return whether programs find a version's content in this folder, have taken it, or soon will."""
         if self._planner.entries.with_root(record.root.hex()):
@@ -96,7 +111,7 @@ class SecondPaths:
         if entry is not None and entry.was_taken(record):
             return True
         is_noted = second_path(slot.path, record) in self._by_first.get(slot.path, ())
-        return is_noted and slot not in self._failed
+        return is_noted and slot not in self._failed and self._query.holds(record)
 
     # --- inputs -----------------------------------------------------------------------------------
 

@@ -186,6 +186,12 @@ class PeerCore:
         m = self.machines
         return finish(m, m.needs.checked(folder, slot, has, links, is_there, now), now)
 
+    def fetch_earlier(self, record: Record, now: float) -> list[Effect]:
+        """Download a verified earlier version and keep it, unless this node has removed it before."""
+        m = self.machines
+        is_due = m.earlier.wants(record) and m.rules.may_receive(record)
+        return finish(m, m.earlier.fetch(record, now) if is_due else [], now)
+
     def day_changed(self, day: int, now: float) -> list[Effect]:
         """Set the current day, in days since 1970-01-01, which resets the byte budgets."""
         m = self.machines

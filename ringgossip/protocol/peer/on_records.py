@@ -4,7 +4,6 @@ from collections.abc import Iterable, Sequence
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.descent import has_fewer_games
 from ringgossip.content.order import is_older
 from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import is_bundle
@@ -366,8 +365,6 @@ def _published(m: Machines, record: Record, before: Record | None, now: float) -
     if has_content:
         out += on_copies.became_visible(m, record, now)
     out += m.transfer.superseded(record, now)
-    if before is not None and _replaces_unseen_games(m, before, record):
-        out += m.earlier.fetch(before, now)
     out += admitted(m, record, before, None, now)
     if is_rollback(record):
         out += m.older_versions.offer_rollback(record, m.placement.rollback_sources(record))
@@ -380,19 +377,6 @@ def _published(m: Machines, record: Record, before: Record | None, now: float) -
     out += refusals
     names = [m.membership.name_of(peer) for peer in targets]
     return out + m.pushes.began(record, m.rules.plan(record.kind).name, names, now)
-
-
-def _replaces_unseen_games(m: Machines, before: Record, ours: Record) -> bool:
-    """Return whether we begin a name again, and our `deliver:` is to get the replaced machine's file of it.
-
-    A file with as many games is probably the same one, on a machine that has lost only its data folder.
-    """
-    if not KINDS[ours.kind].has_games or before.store == ours.store or m.catalog.unlisted(before):
-        return False
-    if before.life.has_offloaded_games or before.life.renamed or not has_fewer_games(before, ours):
-        return False
-    rules = m.rules.settings.deliver
-    return any(rule.matches(ours.kind, ours.name) and not rule.once for rule in rules)
 
 
 def _announce(m: Machines, record: Record, to: Iterable[PeerId]) -> Out:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.problems import Problem
@@ -29,6 +30,7 @@ from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import Heard
 from ringgossip.protocol.replicas.copies import Purpose, are_enough
 from ringgossip.protocol.replicas.repair import MAX_WORST, Shortage
+from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 from ringgossip.protocol.requests.answers import Short, SyncProgress
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Waiting
@@ -138,6 +140,7 @@ class Queries(MemberQueries):
         self.all_visible = m.versions.all_visible
         self.kept = m.versions.kept
         self.predecessors = m.versions.predecessors
+        self.is_covered = m.earlier.is_covered
         self.is_ours = m.versions.is_ours
         self.undo_copies = m.undo.copies
         self.has_other_trainer = m.undo.has_other_trainer
@@ -338,6 +341,21 @@ class Queries(MemberQueries):
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
         return offload.plan(self._m, key, copies, force)
+
+    def earlier_files_elsewhere(self, key: ArtifactKey) -> set[bytes]:
+        """Return the entries of the versions from before a name was begun again, which only others hold."""
+        m = self._m
+        newest = m.catalog.get(key)
+        if newest is None:
+            return set()
+        sequences = range(newest.life.since + 1, epoch_start(newest))
+        announced = m.replica_map.versions_of(key.hash).items()
+        earlier = {
+            entry
+            for entry, peers in announced
+            if version_of(entry)[0] in sequences and m.placement.living(peers)
+        }
+        return earlier.difference(map(entry_of, m.versions.held(key)))
 
     def is_of_earlier_folder(self, record: Record) -> bool:
         """Return whether a version has our name, but its file was never published from this data folder."""

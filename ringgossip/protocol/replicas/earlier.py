@@ -402,7 +402,7 @@ class EarlierVersions:
 
     def wants(self, record: Record) -> bool:
         """Return whether we lack the data of an earlier version, and have not removed that version before."""
-        return not self._is_covered(record) and not self._why_removed(record)
+        return not self.is_covered(record) and not self._why_removed(record)
 
     def _why_removed(self, record: Record) -> int | None:
         """Return `_EVICTED` or `_REDUNDANT` if we once held this version and removed it; otherwise None."""
@@ -410,7 +410,7 @@ class EarlierVersions:
         # Older releases stored no hash.
         return reasons.get(_removal_key(record)) or reasons.get(str(record.sequence))
 
-    def _is_covered(self, record: Record) -> bool:
+    def is_covered(self, record: Record) -> bool:
         """Return whether we hold a version, or its games in another one."""
         if self._why_removed(record) == _REDUNDANT:
             return True
@@ -429,7 +429,7 @@ class EarlierVersions:
         newest = self._catalog.get(record.key)
         if newest is None or newest.sequence <= record.sequence:
             return [], False
-        if self._is_covered(record):
+        if self.is_covered(record):
             # A sender that is shutting down relies on "present" as a copy. So decline if we are leaving too.
             code = "status" if self._rules.is_leaving else "present"
         elif record.sequence <= self._older_versions.ended_at(newest) or self._endings.is_outlived(record):
@@ -456,7 +456,7 @@ class EarlierVersions:
 
     def fetch(self, record: Record, now: float) -> Out:
         """Download an earlier version, after those that wait already, and keep it as a predecessor."""
-        if self._is_covered(record):
+        if self.is_covered(record):
             return []
         queue = self._fetching.setdefault(record.key, _Queue(now + _GIVE_UP))
         if len(queue.records) < _MAX_PENDING:
@@ -512,7 +512,7 @@ class EarlierVersions:
         for record in list(queue.records):
             if self._transfer.is_progressing(record, now):
                 queue.until = now + _GIVE_UP
-            is_wanted = not self._is_covered(record) and not self._catalog.is_unlisted(record.key)
+            is_wanted = not self.is_covered(record) and not self._catalog.is_unlisted(record.key)
             if is_wanted and now < queue.until:
                 break
             del queue.records[record]
