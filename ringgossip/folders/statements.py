@@ -65,16 +65,16 @@ class SaveStatements:
         as changed, and no reader waits for them. `overwritten` names those with `Draft.is_overwritten`.
 
         `written` also names the files that were only written in place, which may have been a `touch`. A
-        program writes `config.json` that way with each save. If its new weights replace another trainer's,
-        such a text must come along, or readers would get them beside the other trainer's configuration.
+        program writes `config.json` and its tokenizer that way with each save. If its new weights replace
+        another trainer's, those must come along, or readers would get parts of two saves.
         """
         saved = [file for file in files if file.name not in may_be_older]
         takes_over = any(map(self._replaces_others_weights, saved))
-        texts = set(filter(is_text, written)) if takes_over else set()
-        overwritten = texts.union(overwritten)
+        companions = set(written) if takes_over else set()
+        overwritten = companions.union(overwritten)
         changed = [file for file in saved if self._gets_a_version(file, file.name in overwritten)]
         statements = self._of(files, changed, earlier)
-        for name in texts & statements.keys():
+        for name in companions & statements.keys():
             statements[name] = statements[name]._replace(is_overwritten=True)
         return statements
 

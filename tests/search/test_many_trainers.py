@@ -371,20 +371,24 @@ def test_delivery_does_not_overwrite_an_earlier_model_before_it_is_published_aga
     story(tmp_path)
 
 
-@pytest.mark.parametrize("settings", [MIRROR, ONLY_MIRROR], ids=["new file", "in place"])
-def test_unchanged_file_of_a_save_replaces_that_of_another_trainer_together_with_it(settings, tmp_path):
+@pytest.mark.parametrize(
+    ("settings", "name"),
+    [(MIRROR, "config.txt"), (ONLY_MIRROR, "config.txt"), (ONLY_MIRROR, "tokenizer.model")],
+    ids=["new file", "text in place", "binary in place"],
+)
+def test_unchanged_file_of_a_save_replaces_that_of_another_trainer_together_with_it(settings, name, tmp_path):
     @on(a=settings, b=settings, p=READER)
     async def story(start, a, b, p):
         for trainer, config in (a, b"small"), (b, b"large"), (a, b"small"):
             time.sleep(0.03)  # until a new file has another time
-            if settings is ONLY_MIRROR and path_of(trainer, "config.txt").exists():
-                path_of(trainer, "config.txt").write_bytes(config)
+            if settings is ONLY_MIRROR and path_of(trainer, name).exists():
+                path_of(trainer, name).write_bytes(config)
             else:
-                write(trainer, config, "config.txt")
+                write(trainer, config, name)
             await promote(trainer, p)
-            assert has(p, config, "config.txt")
+            assert has(p, config, name)
             await trio.sleep(30)
-        assert "config.txt" in partners_of(query(a).latest("models", NAME))
+        assert name in partners_of(query(a).latest("models", NAME))
 
     story(tmp_path)
 
