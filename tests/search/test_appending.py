@@ -155,6 +155,18 @@ def test_rewritten_file_gives_the_lines_that_its_version_lacks_or_all_in_doubt(h
 
 
 @on(**PAIR)
+async def test_shuffle_waits_for_an_author_that_restarts(start, a, b):
+    play(a, "g.jsonl", "p1")
+    link = await delivered(a, b, "a/g.jsonl")
+    await a.stop(cleanly=True)
+    rewrite(link)
+    await trio.sleep(30)
+    await start(a)
+    await trio.sleep(20)
+    assert games(b) == games(a) and not rescued(b)
+
+
+@on(**PAIR)
 async def test_line_that_only_a_later_version_has_is_rescued(start, a, b):
     play(a, "g.jsonl", "p1")
     rewrite(await delivered(a, b, "a/g.jsonl"), "same")

@@ -65,7 +65,7 @@ class WrittenLinks:
     def _patience(self, key: ArtifactKey) -> Patience:
         query = self._engine.core.query
         record = query.record(key)
-        if record is None or query.unlisted(record) or query.is_lost(record):
+        if record is None or query.unlisted(record):
             return Patience.WRITER
         return Patience.REPAIR
 
