@@ -12,6 +12,7 @@ from ringgossip._base import disks
 from ringgossip._base.disk_use import Inodes
 from ringgossip.config.settings import Keep
 from ringgossip.storage.files import disk
+from tests.search import game_folders
 from tests.search.scenarios import on, problems
 
 pytestmark = pytest.mark.linux
@@ -70,3 +71,20 @@ async def test_line_that_a_full_disk_advises_lets_new_games_arrive(start, a, b, 
         await trio.sleep(100)
         assert delivered(b) | delivered(c) | delivered(d) == set(range(25))
         assert [list(problems(machine)) for machine in (b, c, d)] == [["keep_reached"]] * 3
+
+
+ONE_COPY = {"copies": 1}
+SMALL_READER = ONE_COPY | {"deliver": [{"kind": "games"}], "keep": [{"kind": "games", "newest": 1}]}
+
+
+@on(a=ONE_COPY | {"share": [{"kind": "games"}]}, b=SMALL_READER, c=ONE_COPY | {"role": "training"})
+async def test_restart_evicts_no_growing_file(start, a, b, c):
+    names = ["one.jsonl", "two.jsonl"]
+    for game in range(3):
+        for name in names:
+            game_folders.play(a, name, f"{name} {game}")
+            await trio.sleep(4)
+    await b.stop(cleanly=True)
+    await start(b)
+    await trio.sleep(120)
+    assert game_folders.files(b) == [f"a/{name}" for name in names]

@@ -34,6 +34,7 @@ class GrowingFiles:
 
     def __init__(self, context: Context) -> None:
         self._min_linger = context.settings.replicas.pledge
+        self._clock = context.clock
         self._catalog = context.catalog
         self._rules = context.rules
         self._versions = context.versions
@@ -64,10 +65,14 @@ class GrowingFiles:
 
     def _is_growing(self, record: Record, now: float) -> bool:
         """Return whether a copy is the newest one here of a file that is expected to grow again."""
-        last = self._growth.get(record.key)
-        if last is None or now >= last.at + last.linger:
+        if self._versions.visible(record.key) != record:
             return False
-        return self._versions.visible(record.key) == record
+        if (last := self._growth.get(record.key)) is not None:
+            return now < last.at + last.linger
+        # We have restarted since its last change, so only the record shows that it grew.
+        is_delivered = any(rule.matches(record.kind, record.name) for rule in self._rules.settings.deliver)
+        age = self._clock.wall(now) - record.life.published_at / 1000
+        return is_delivered and record.is_routine and 0 <= age < self._min_linger
 
     def keeps_replica(self, record: Record, now: float) -> bool:
         """Return whether a copy that exceeds `keep:` stays, because it grows and the disk still receives."""
