@@ -81,8 +81,9 @@ class Shares:
         found = [*self.dropped.problems(), *self.skipped.problems()]
         for share, folder in self._folders.items():
             names = self._names[share]
-            found += [*folder.departures.problems(), *names.records.problems(), *names.mirror.problems()]
-            found += names.records.overruled.problems(folder.settling)
+            outdated = [*names.records.problems(), *names.records.overruled.problems(folder.settling)]
+            # After a restart, a file that was rolled back is a leftover too.
+            found += [*folder.departures.problems(), *dict.fromkeys(outdated), *names.mirror.problems()]
             if folder.attempts.copies is not None:
                 found += folder.attempts.copies.problems(folder.settling)
             found += () if folder.saves is None else guesses(share, folder.saves)
