@@ -830,14 +830,19 @@ class Store:
         return copy
 
     def link_target(self, record: Record) -> Path | None:
-        """Return the path that follows a received database from version to version; None for other files."""
-        if not is_database(record) or record.is_jsonl or record.is_folder:
+        """Return the path that follows received games from version to version; None for other files.
+
+        `path_of` will not do: on a busy disk, the next version may have taken its path before the core knows.
+        """
+        if not is_database(record) or record.is_folder:
             return None
         place = self._holdings.table.version(record)
         if place is not None and place.kind in (PlaceKind.USER, PlaceKind.CLONE, PlaceKind.SNAPSHOT):
             return None
         if not is_file(self._layout.replica_path(*record.key)):
             return None
+        if record.is_jsonl:
+            return None if place is None else self._layout.replica_path(*record.key)
         self.disclose(record.key)
         target = self._holdings.links.target(record.key)
         self._receiving.note_hashed(record)  # A new hard link changes the ctime.
