@@ -9,6 +9,7 @@ from typing import Final
 from ringgossip._base.paths import exists
 from ringgossip.content.record import ArtifactKey
 from ringgossip.node.engine import Engine
+from ringgossip.storage.upkeep.adoption import is_decodable
 
 _JOURNALS: Final = ("-wal", "-shm", "-journal")
 _SEQUENCE: Final = re.compile(r"@[0-9]+\Z")
@@ -29,6 +30,8 @@ def unindexed_last_copies(engine: Engine) -> list[str]:
 
 
 def _may_be_last_copy(engine: Engine, stray: ArtifactKey, authors: set[tuple[str, str]]) -> bool:
+    if not is_decodable(stray):
+        return stray.kind == "games"  # No record has this name, so in doubt it is the last copy.
     query = engine.core.query
     key = stray._replace(name=_SEQUENCE.sub("", stray.name))
     if query.is_unlisted(key) or query.is_unlisted(key._replace(name=f"{key.name}/")):

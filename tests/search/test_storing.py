@@ -1,5 +1,6 @@
 """What other programs and `gc` do to the data folder of real peers, in virtual time."""
 
+import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -121,3 +122,23 @@ async def test_only_forced_gc_deletes_an_interrupted_download(start: Start, a) -
     assert [item["what"] for item in (await a.peer.gc())["kept"]] == ["partial/models/alice/lost.pth"]
     assert (await a.peer.gc(force=True, dry_run=True))["removed"] and any(a.data.glob("partial/*"))
     assert (await a.peer.gc(force=True))["removed_bytes"] >= MIB and not any(a.data.glob("partial/*"))
+
+
+@pytest.mark.linux
+@on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
+async def test_replica_that_was_named_in_another_locale_stops_no_peer(start: Start, a, b) -> None:
+    await b.stop(cleanly=True)
+    (folder := b.data / "replicas/games/a").mkdir(parents=True)
+    (folder / os.fsdecode(b"caf\xe9.jsonl")).write_text("[1]\n")
+    await start(b)
+    assert not (await b.peer.drain(5)).complete  # It may be the last copy.
+
+
+@on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
+async def test_link_to_lines_leads_to_the_replica_also_for_a_superseded_version(start: Start, a, b) -> None:
+    for text in "[1]\n[2]\n", "[3]\n":
+        (a.work / "games/g.jsonl").write_text(text)
+        await trio.sleep(10)
+    engine = b.peer._engine
+    [earlier] = engine.core.query.predecessors()
+    assert engine.store.link_target(earlier) == b.data / "replicas/games/a/g.jsonl"

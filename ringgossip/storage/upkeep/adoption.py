@@ -27,6 +27,15 @@ from ringgossip.storage.index import tables
 _VERSION = re.compile(r"@[0-9]+\Z")
 
 
+def is_decodable(stray: ArtifactKey) -> bool:
+    """Return whether a path is text in our locale. One that was stored under Latin-1 may not be in UTF-8."""
+    try:
+        stray.text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
 class Strays:
     """Files and folder versions found in replicas/ at startup that the index does not list. Thread-safe."""
 
@@ -58,7 +67,8 @@ class Strays:
 
     def keys(self) -> list[ArtifactKey]:
         """Return the artifact that each unknown path would be a replica of."""
-        return [key._replace(name=_VERSION.sub("/", key.name)) for key in self.paths()]
+        named = filter(is_decodable, self.paths())
+        return [key._replace(name=_VERSION.sub("/", key.name)) for key in named]
 
     def paths(self) -> list[ArtifactKey]:
         """Return the unknown paths below replicas/. The name of a kept version or a folder ends in `@N`."""
