@@ -53,6 +53,10 @@ def pytest_configure(config: pytest.Config) -> None:
     """Keep pytest-xdist from overruling our order, and collect garbage as rarely as a peer does."""
     config.option.loadscopereorder = False
     gc.set_threshold(10_000)
+    if config.option.durations is not None:
+        from cpu_times import CpuTimes  # `helpers/` is on the path only now.
+
+        config.pluginmanager.register(CpuTimes())
 
 
 @pytest.hookimpl(wrapper=True)
