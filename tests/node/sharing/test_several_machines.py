@@ -218,6 +218,8 @@ async def test_steps_that_follow_each_other_quickly_leave_at_once(start: Start, 
         await job.save(step, a, b, rest=2)
     assert any({*job.files(step, 0, 1)} <= {*models(b)} for step in (8, 9, 10))  # not only after a minute
     await trio.sleep(30)
+    # Depending on a race, the deletions of early steps that never became whole are held back.
+    await a.peer.expire(a.work / "models")
     await b.stop()
     await start(c)
     await c.peer.wait_for_all("models")
