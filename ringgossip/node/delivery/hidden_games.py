@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from ringgossip._base.text import names_text, quoted
+from ringgossip._base.text import command_for, names_text
 from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import RinggossipError
@@ -84,8 +84,10 @@ class HiddenGames:
             return []
         names = names_text([f"{record.key.text}@{record.sequence}" for record in hidden])
         first = hidden[0]
-        words = first.kind, first.name, "--origin", first.origin, "--version", first.sequence
-        remedy = f"`ringgossip wait {quoted(*words)}` prints a path to read"
+        command = command_for(
+            "wait", first.kind, first.name, "--origin", first.origin, "--version", first.sequence
+        )
+        remedy = f"`{command}` prints a path to read"
         return [
             problem("games_hidden", f"games of replaced machines are not delivered here: {names}", remedy)
         ]
