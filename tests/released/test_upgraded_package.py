@@ -25,7 +25,7 @@ RELEASES = ["0.9.0", "0.10.0"]
 FIRST_USES = ["data folder", "node.yaml", "facade"]
 
 # A program that runs a peer in its own process must be stopped for an upgrade.
-TO_RUN_A_PEER = ["ringgossip.embedded.serving", "ringgossip.service"]
+TO_RUN_A_PEER = ["ringgossip._base.inherited_signals", "ringgossip.embedded.serving", "ringgossip.service"]
 # Only the start of a peer reads its whole configuration. If these do not fit, the facade raises `PeerGone`.
 TO_START_A_PEER = [
     "ringgossip.config.hosts_file",
