@@ -268,10 +268,12 @@ async def test_other_user_is_refused_despite_an_open_file_mode(config: Make) -> 
 
 
 @pytest.mark.trio
-async def test_every_call_has_a_method_of_the_client() -> None:
+async def test_every_call_has_a_method_of_the_client_or_of_the_facade() -> None:
     from ringgossip.client import Client
+    from ringgossip.facade.local_peer import LocalPeer
 
-    assert set(CALLS) <= set(dir(Client))
+    assert set(CALLS) - set(dir(Client)) == {"hurry_downloads"}
+    assert hasattr(LocalPeer, "hurry_downloads")
 
 
 @pytest.mark.trio
