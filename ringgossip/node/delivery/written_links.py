@@ -20,7 +20,7 @@ from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
-from ringgossip.storage.holdings.written import Patience
+from ringgossip.storage.holdings.written import WaitFor
 
 _POLL_INTERVAL: Final = 2.0
 _FLUSH_POLL: Final = 0.1
@@ -62,12 +62,12 @@ class WrittenLinks:
                 await trio.sleep(_FLUSH_POLL)
         return has_any
 
-    def _patience(self, key: ArtifactKey) -> Patience:
+    def _wait_for(self, key: ArtifactKey) -> WaitFor:
         query = self._engine.core.query
         record = query.record(key)
         if record is None or query.unlisted(record):
-            return Patience.WRITER
-        return Patience.REPAIR
+            return WaitFor.WRITER
+        return WaitFor.REPAIR
 
     async def _start_repair(self, key: ArtifactKey) -> None:
         """Have the store notice that a replica was rewritten, which it may not check for hours."""
@@ -79,9 +79,9 @@ class WrittenLinks:
             for key in self._written.artifacts():
                 try:
                     links = [await destination.hand_over(key) for destination in self._destinations()]
-                    patience = self._patience(key) if may_wait else Patience.NONE
+                    wait_for = self._wait_for(key) if may_wait else WaitFor.NOTHING
                     await self._thread.call(
-                        partial(self._written.pass_on, key, patience, awaits_heir=any(links))
+                        partial(self._written.pass_on, key, wait_for, awaits_heir=any(links))
                     )
                     if self._written.is_waiting(key):
                         await self._start_repair(key)

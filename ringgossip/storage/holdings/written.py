@@ -48,10 +48,10 @@ _WRITER_SECONDS: Final = 60.0  # for which it waits for its writer: half a shuff
 _MAX_NAME_CHARS: Final = 50  # At 4 bytes each, the whole name still fits into 255 bytes.
 
 
-class Patience(Enum):
+class WaitFor(Enum):
     """What a rewritten file may wait for, before its lines are rescued."""
 
-    NONE = auto()
+    NOTHING = auto()
     WRITER = auto()
     REPAIR = auto()  # and its writer
 
@@ -178,7 +178,7 @@ class WrittenReplicas:
                 _save(link, watched)
 
     def pass_on(
-        self, key: ArtifactKey, patience: Patience = Patience.NONE, *, awaits_heir: bool = False
+        self, key: ArtifactKey, wait_for: WaitFor = WaitFor.NOTHING, *, awaits_heir: bool = False
     ) -> None:
         """Pass an artifact's new lines on, and let go of the files that can get no more.
 
@@ -198,7 +198,7 @@ class WrittenReplicas:
                 if is_whole and awaits_heir:
                     continue
                 if is_whole or (line and is_final):
-                    if not start and not self._find_known_lines(link, watched, patience):
+                    if not start and not self._find_known_lines(link, watched, wait_for):
                         continue
                     watched.done = self._copy_new_lines(link, watched, source, start, is_final=is_final)
                     watched.tail = _tail(source, watched.done)
@@ -208,13 +208,13 @@ class WrittenReplicas:
             if is_final:
                 self._release(link, watched)
 
-    def _find_known_lines(self, link: Path, watched: _Watched, patience: Patience) -> bool:
+    def _find_known_lines(self, link: Path, watched: _Watched, wait_for: WaitFor) -> bool:
         """Read the version that a rewritten file was; return False if the file has to wait for that."""
         waited = monotonic() - self._waiting_since.setdefault(link, monotonic())
-        if patience is not Patience.NONE and waited < _WRITER_SECONDS and has_writer(link):
+        if wait_for is not WaitFor.NOTHING and waited < _WRITER_SECONDS and has_writer(link):
             return False
         known = self._lines_of_version(watched)
-        if known is None and patience is Patience.REPAIR and waited < _REPAIR_SECONDS:
+        if known is None and wait_for is WaitFor.REPAIR and waited < _REPAIR_SECONDS:
             return False
         self._known[link] = known or KnownLines()
         return True
