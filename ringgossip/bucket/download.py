@@ -24,7 +24,7 @@ from ringgossip.content.folders import MAX_LISTING_BYTES, TRAILER_BYTES, Listing
 from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, StoreError
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
 CHANGE_BYTES: Final = 4 + HASH_BYTES  # one (index, hash) in the record object of a patch
 _PARTS_AT_ONCE: Final = 4

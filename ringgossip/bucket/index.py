@@ -33,7 +33,7 @@ from ringgossip.protocol.bucket.jobs import (
     Scanned,
     StoredVersions,
 )
-from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 
 _MAX_SMALL: Final = 4096  # bytes of an order or a member object
 _MAX_MEMBERS: Final = 32  # Only the most recently written member objects are read.

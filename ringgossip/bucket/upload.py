@@ -27,7 +27,7 @@ from ringgossip.content.record import EPOCH, Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import Rebase, Upload, Uploaded
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
 # A new base is due when restoring the patches would cost more than downloading it. Each patch costs its bytes
 # and two requests, which take about as long as `_PATCH_OVERHEAD` bytes.

@@ -40,7 +40,7 @@ from ringgossip.content.steps import Step
 from ringgossip.folders.endings import Replaced, end_of, is_protected
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.replicas.holdings.required_copies import Purpose
 
 WHOLE_FOLDER: Final = ""  # the scope that covers the whole mirror
 _NEXT_REQUEST: Final = 3.0  # seconds in which a node that downloads a commit goes on to its next file

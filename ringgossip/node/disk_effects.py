@@ -50,7 +50,7 @@ from ringgossip.protocol.core import (
     VerifyRecords,
 )
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.replicas.eviction import pledge_answers
+from ringgossip.protocol.replicas.removal.eviction import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.storage.files.disk import store_error
 from ringgossip.storage.incoming.spares import SPARE_FROM

@@ -1,4 +1,4 @@
-"""Write and publish the extracts that `protocol/replicas/extraction.py` asks for."""
+"""Write and publish the extracts that `protocol/replicas/deleted_games/extraction.py` asks for."""
 
 import math
 import os
@@ -24,7 +24,7 @@ from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 from ringgossip.node.publisher import Publication, Publisher
-from ringgossip.protocol.replicas.extraction import ExtractJob
+from ringgossip.protocol.replicas.deleted_games.extraction import ExtractJob
 from ringgossip.storage.files.disk import free_bytes, only
 from ringgossip.storage.store import MIN_FREE_BYTES
 

@@ -21,8 +21,8 @@ from ringgossip.problems import Problem, verdict
 from ringgossip.protocol.links.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
-from ringgossip.protocol.replicas.predecessors import FORKED, Stays
-from ringgossip.protocol.replicas.repair import Shortage
+from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import FORKED, Stays
+from ringgossip.protocol.replicas.redundancy.repair import Shortage
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.status.overview import Amount, Arrival, NodeView, problems_of
 from ringgossip.protocol.status.views import ArtifactView, Found

@@ -12,10 +12,10 @@ from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.endings import Endings
-from ringgossip.protocol.replicas.inventory import Inventory, Versions
-from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import ReplicaMap
+from ringgossip.protocol.replicas.holdings.ended_versions import EndedVersions
+from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.holdings.placement import Placement
+from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.protocol.upload.serving import Serving
 
@@ -51,7 +51,7 @@ class Context:
     # Copies: ours, those of others, and those on their way.
     inventory: Inventory
     versions: Versions
-    endings: Endings
+    endings: EndedVersions
     replica_map: ReplicaMap
     placement: Placement
     serving: Serving

@@ -624,7 +624,7 @@ class Rescanned:
 
 @frozen
 class SurvivorChanged:
-    """An artifact is lost, has another fallback, or is whole again; see `replicas/survivors.py`."""
+    """An artifact is lost, has another fallback, or is whole again; see `replicas/redundancy/lost_versions.py`."""
 
     record: Record
 
@@ -669,7 +669,7 @@ class CertificateReceived:
 class Cause(Enum):
     """Why a copy is to be removed.
 
-    `replicas/guard.py` says when each is true, and `replicas/claims.py` which claims it may override.
+    `replicas/removal/guard.py` says when each is true, and `replicas/holdings/claims.py` which claims it may override.
     """
 
     SUPERSEDED = auto()

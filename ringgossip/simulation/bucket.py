@@ -24,7 +24,7 @@ from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Result
 from ringgossip.protocol.core import NEVER, Effect, UseBucket
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.simulation.disk_effects import DiskEffects
 
 

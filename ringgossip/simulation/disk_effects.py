@@ -12,7 +12,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol import core
 from ringgossip.protocol.core import LINK, AcceptBody, Effect, Published, Send, SendChunk, SendPages
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.replicas.eviction import pledge_answers
+from ringgossip.protocol.replicas.removal.eviction import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import DISK, Kernel

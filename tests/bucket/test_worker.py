@@ -27,7 +27,7 @@ from ringgossip.content.record import Life, Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Uploaded
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.storage.snapshots.helper import CHECK_UP_TO
 from ringgossip.storage.snapshots.process import BROKEN_RULE
 

@@ -17,7 +17,7 @@ from waiting import TIMEOUT
 from ringgossip.cli import main
 from ringgossip.identity import PeerId
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
-from ringgossip.protocol.replicas.replica_map import ReplicaMap
+from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
 
 Captured = pytest.CaptureFixture[str]
 

@@ -24,15 +24,15 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.policy.members import Members
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.awaiting import Awaiting
-from ringgossip.protocol.replicas.backups import Backups
-from ringgossip.protocol.replicas.claims import Claim
-from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.eviction import Eviction
-from ringgossip.protocol.replicas.guard import Guard, Obstacle, Unmet
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.stragglers import Stragglers
-from ringgossip.protocol.replicas.trash import Trash
+from ringgossip.protocol.replicas.history.expired_downloads import ExpiredDownloads
+from ringgossip.protocol.replicas.history.trash import Trash
+from ringgossip.protocol.replicas.holdings.claims import Claim
+from ringgossip.protocol.replicas.holdings.inventory import Versions
+from ringgossip.protocol.replicas.redundancy.absent_holders import AbsentHolders
+from ringgossip.protocol.replicas.redundancy.backup_copies import BackupCopies
+from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
+from ringgossip.protocol.replicas.removal.eviction import Eviction
+from ringgossip.protocol.replicas.removal.guard import Guard, Obstacle, Unmet
 from ringgossip.simulation.users import delivery_folder
 from ringgossip.simulation.users.mirrored_saves import MirroredSaves
 from ringgossip.wire import codec
@@ -79,7 +79,7 @@ def removes_outranked_at_once(check: Any) -> Any:
 
 BUGS = {
     "outranked_version_needs_no_keeper": Bug(
-        "nothing_lost: the last copy was removed", Backups, "_check", removes_outranked_at_once
+        "nothing_lost: the last copy was removed", BackupCopies, "_check", removes_outranked_at_once
     ),
     "token_nodes_may_be_the_only_keepers": Bug(
         "nothing_lost: an enrolled node relied on token nodes alone",
@@ -113,7 +113,7 @@ BUGS = {
     ),
     "earlier_epochs_are_not_offered": Bug(
         "epochs_kept: a collector lacks games",
-        EarlierVersions,
+        OlderVersionRepair,
         "_offer",
         lambda original: lambda *arguments: [],
     ),
@@ -142,7 +142,7 @@ BUGS = {
     ),
     "expiry_cancels_every_download": Bug(
         "slow_served: expiry cancelled every download of a series",
-        Stragglers,
+        ExpiredDownloads,
         "_may_finish",
         returns(False),
     ),
@@ -265,7 +265,7 @@ BUGS = {
     ),
     "keepers_of_deleted_games_are_not_replaced": Bug(
         "nothing_lost: evicted games went with their last keeper",
-        EarlierVersions,
+        OlderVersionRepair,
         "_may_be_evicted",
         returns(False),
     ),
@@ -273,7 +273,7 @@ BUGS = {
         "reports_true: an artifact with a copy is listed as lost", Rules, "_renews_our_copy", returns(False)
     ),
     "download_of_a_live_file_never_moves": Bug("files_advance", Lifecycle, "may_move", returns(False)),
-    "absent_holder_is_replaced_at_once": Bug("no_needless_copy", Awaiting, "holders", returns([])),
+    "absent_holder_is_replaced_at_once": Bug("no_needless_copy", AbsentHolders, "holders", returns([])),
     "fields_of_a_newer_release_are_refused": Bug("L1", codec.Decoder, "read", ignores_extended_messages),
     "rewritten_log_is_appended_to": Bug(
         "folders_right: a log is not what its author wrote",

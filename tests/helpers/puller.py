@@ -26,7 +26,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.links.breakers import Breakers
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import BreakerSettings, DownloadSettings, RuleSettings
 from ringgossip.wire.messages import GetChunks, GetPages, Message, Page
 

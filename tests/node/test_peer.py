@@ -100,7 +100,7 @@ async def test_published_model_is_replicated_byte_for_byte(config, tmp_path) -> 
 
 
 async def test_status_names_a_member_that_reached_a_limit(config, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map.MAX_PER_PEER", 0)
+    monkeypatch.setattr("ringgossip.protocol.replicas.holdings.replica_map.MAX_PER_PEER", 0)
     async with two_peers(config) as (alice, bob):
         assert bob.status()["limits"] == []
         await alice.publish("models", model(tmp_path, 1000))

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from ringgossip._base import disks
-from ringgossip.protocol.replicas import trash
+from ringgossip.protocol.replicas.history import trash
 from ringgossip.storage.layout import Space, allocated
 from tests.node.committing import TRAINER, commit, shown, write
 from tests.search.disks import SmallDisks

@@ -15,8 +15,8 @@ from ringgossip._base import passes
 from ringgossip.node.monitoring import artifact_counts
 from ringgossip.node.sharing import backlog, tree
 from ringgossip.node.sharing.scanner import Scanner
-from ringgossip.protocol.replicas import repair
-from ringgossip.protocol.replicas.drain import Drain
+from ringgossip.protocol.replicas.redundancy import repair
+from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.storage.store import Store
 from tests.search.scenarios import on, problems
 from tests.search.virtual_time import real_sleep

@@ -22,8 +22,8 @@ from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
-from ringgossip.protocol.replicas import cleanups
-from ringgossip.protocol.replicas.drain import Drain
+from ringgossip.protocol.replicas.deleted_games import hidden_deletions
+from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.results import DrainResult
 from ringgossip.simulation.explore.drawing import Data
 from ringgossip.storage.delivery.delivery import Delivery
@@ -151,12 +151,12 @@ def test_spare_that_stays_on_a_short_disk_is_found(monkeypatch: pytest.MonkeyPat
 
 
 def test_clean_up_that_new_games_hide_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cleanups, "has_deleted_games_of", lambda *_: True)
+    monkeypatch.setattr(hidden_deletions, "has_deleted_games_of", lambda *_: True)
     assert "deleted games dropped" in faults_of("window_of_games_rolls")
 
 
 def test_author_that_drops_unsent_games_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cleanups.CleanUps, "_keep_unsent", lambda *_: [])
+    monkeypatch.setattr(hidden_deletions.HiddenDeletions, "_keep_unsent", lambda *_: [])
     assert "unsent games dropped" in faults_of("window_turns_without_the_trainer")
 
 

@@ -10,7 +10,7 @@ from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy import eligibility, rules, wanting
 from ringgossip.protocol.policy.eligibility import YES, No
 from ringgossip.protocol.policy.members import Members
-from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.holdings.placement import Placement
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.simulation import read_story, run_story
 

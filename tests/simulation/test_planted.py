@@ -26,7 +26,7 @@ from ringgossip.protocol.peer import PeerCore, on_copies
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.policy.eligibility import YES
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.replica_map import ReplicaMap
+from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.disk_effects import Bodies

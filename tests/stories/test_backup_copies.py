@@ -8,7 +8,7 @@ from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.events import ArtifactEvicted
 from ringgossip.filters import Filter
 from ringgossip.protocol.core import Cause, RemoveCopy
-from ringgossip.protocol.replicas.claims import Claim
+from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec

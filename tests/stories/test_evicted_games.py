@@ -7,7 +7,7 @@ from cores import KB, core, holders, publish_with, world_of
 
 from ringgossip.config.settings import DiskRules, Keep
 from ringgossip.content.record import ArtifactKey
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.wire.messages import Holding

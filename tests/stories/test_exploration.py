@@ -5,7 +5,7 @@ from lifecycle_stories import play, short
 
 from ringgossip.content.saves import partners_of
 from ringgossip.protocol.peer import dispatch
-from ringgossip.protocol.replicas.drain import Drain
+from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.simulation.explore.drawing import draw
 from ringgossip.simulation.explore.search import drawn
 from ringgossip.simulation.stories.schema import TASKS

@@ -10,7 +10,7 @@ from ringgossip.config.settings import Bandwidth
 from ringgossip.errors import OperationFailed
 from ringgossip.problems import Problem
 from ringgossip.protocol.membership.absences import why_spared
-from ringgossip.protocol.replicas.drain import Drain
+from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 

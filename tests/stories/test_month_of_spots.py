@@ -8,8 +8,8 @@ import pytest
 
 from ringgossip.errors import ConfigError
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
-from ringgossip.protocol.replicas.expiry import Expiry
-from ringgossip.protocol.replicas.survivors import Survivors
+from ringgossip.protocol.replicas.history.expiry import Expiry
+from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions
 from ringgossip.protocol.status import overview
 from ringgossip.simulation import read_story, run_story
 
@@ -51,7 +51,7 @@ def no_bug(patch: Patch) -> None:
 
 
 def no_fallback_to_surviving_version(patch: Patch) -> None:
-    patch.setattr(Survivors, "_has_any_holder", lambda self, key: False)
+    patch.setattr(LostVersions, "_has_any_holder", lambda self, key: False)
 
 
 def expiry_at_half_the_lifetime(patch: Patch) -> None:

@@ -12,7 +12,8 @@ from ringgossip._base import passes
 from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.protocol.catalog import anti_entropy
 from ringgossip.protocol.peer import on_records
-from ringgossip.protocol.replicas import eviction, repair
+from ringgossip.protocol.replicas.redundancy import repair
+from ringgossip.protocol.replicas.removal import eviction
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.wire.messages import Records

@@ -36,7 +36,7 @@ from ringgossip.folders.mirror.save import LONGEST_WAIT, Save
 from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.replicas.holdings.required_copies import Purpose
 
 
 class Judge:

@@ -35,7 +35,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.replicas.holdings.required_copies import Purpose
 
 _MAX_WARNINGS: Final = 5
 _MAX_AHEAD: Final = 512  # unsent versions; above this, the publication of a backlog slows down

@@ -21,7 +21,7 @@ from ringgossip.node.delivery.second_paths import SecondPaths
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.replicas.predecessors import NOT_COMPARED
+from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import NOT_COMPARED
 from ringgossip.protocol.requests.answers import VersionsRequest
 
 _INTERVAL: Final = 10.0

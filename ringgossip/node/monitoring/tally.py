@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from ringgossip import events
 from ringgossip._base.bounded import put_newest
-from ringgossip.protocol.replicas.survivors import FORGET_EPHEMERAL
+from ringgossip.protocol.replicas.redundancy.lost_versions import FORGET_EPHEMERAL
 from ringgossip.protocol.status.explaining import Stall
 
 RECEIVED = "receive"

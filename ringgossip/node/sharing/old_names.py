@@ -13,7 +13,7 @@ from ringgossip.folders.sharing.successors import has_earlier_files
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.names import withdraw_renamed
-from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.replicas.holdings.required_copies import Purpose
 
 _POLL_INTERVAL: Final = 0.5
 _POLLED_PER_SECOND: Final = 2000  # With no other node running, a renamed run may wait for hours.

@@ -17,8 +17,8 @@ from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.protocol.bucket.jobs import Audit, Culprit, Failed
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketChanged, Out
-from ringgossip.protocol.replicas.copies import Holder
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.required_copies import Holder
 
 _SECONDS_PER_REQUEST: Final = SCAN_INTERVAL / 3  # 18 requests an hour
 _CANDIDATES: Final = 200  # artifacts per search for one that is ours

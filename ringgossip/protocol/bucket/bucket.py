@@ -24,9 +24,9 @@ from ringgossip.protocol.bucket.uploads import Delay, Uploads
 from ringgossip.protocol.bucket.verification import Verification
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Out, Send
-from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.older_versions import OlderVersions
-from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
+from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
+from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from ringgossip.wire import messages as wire
 
 _DRAIN_RETRY: Final = 3.0  # the longest pause between the probes of a failing bucket during a drain
@@ -54,8 +54,8 @@ class BucketMachine:
         context: Context,
         settings: Bucket | None,
         pending: PendingFetches,
-        older_versions: OlderVersions,
-        earlier: EarlierVersions,
+        older_versions: OlderVersionLookup,
+        earlier: OlderVersionRepair,
         *,
         orders: Callable[[], Iterable[bytes]],
         is_held: Callable[[Record], bool],

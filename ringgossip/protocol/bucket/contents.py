@@ -14,8 +14,8 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import StoredVersions
 from ringgossip.protocol.bucket.key_holders import KeyHolders
-from ringgossip.protocol.replicas.copies import Holder
-from ringgossip.protocol.replicas.replica_map import entry_of, fingerprint, version_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of, fingerprint, version_of
+from ringgossip.protocol.replicas.holdings.required_copies import Holder
 
 BUCKET: Final = PeerId(bytes(16))  # the bucket in a list of holders
 
@@ -116,7 +116,7 @@ class Contents:
     def evidence(self, record: Record, *, is_exact: bool) -> Holder:
         """Return how sure the bucket's copy of a version is; `NONE` if there is none.
 
-        Unless `is_exact`, a later version stands in for it. `replicas/copies.py` says what suffices.
+        Unless `is_exact`, a later version stands in for it. `replicas/holdings/required_copies.py` says what suffices.
         """
         if not (self.has_exactly(record) if is_exact else self.has(record)):
             return Holder.NONE

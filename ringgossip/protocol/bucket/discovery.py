@@ -29,7 +29,7 @@ from ringgossip.protocol.bucket.jobs import (
 )
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketChanged, BucketRead, Out, Send
-from ringgossip.protocol.replicas.replica_map import (
+from ringgossip.protocol.replicas.holdings.replica_map import (
     LIST_PAUSE,
     PART,
     entries_of,

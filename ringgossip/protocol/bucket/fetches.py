@@ -29,9 +29,9 @@ from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, FetchM
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
-from ringgossip.protocol.replicas.older_versions import OlderVersions
-from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
-from ringgossip.protocol.replicas.survivors import GRACE
+from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
+from ringgossip.protocol.replicas.redundancy.lost_versions import GRACE
 from ringgossip.wire.messages import FETCH, HURRY, BucketWanted
 
 _LONGEST_GRACE: Final = 30.0  # while members keep joining
@@ -72,7 +72,7 @@ class Fetches:
         self,
         context: Context,
         *,
-        older_versions: OlderVersions,
+        older_versions: OlderVersionLookup,
         contents: Contents,
         access: Access,
         discovery: Discovery,

@@ -10,8 +10,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.successors import Presence, Successors
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.claims import Claim
-from ringgossip.protocol.replicas.earlier import is_replicated_when_old
+from ringgossip.protocol.replicas.holdings.claims import Claim
+from ringgossip.protocol.replicas.redundancy.older_version_repair import is_replicated_when_old
 
 
 class Gaps:

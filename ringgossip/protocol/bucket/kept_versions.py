@@ -17,7 +17,7 @@ from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BucketRead, Out
-from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Records
 
@@ -31,7 +31,7 @@ class KeptVersions:
     """The state machine that fetches kept versions. It also runs on nodes without keys."""
 
     def __init__(
-        self, context: Context, *, contents: Contents, discovery: Discovery, earlier: EarlierVersions
+        self, context: Context, *, contents: Contents, discovery: Discovery, earlier: OlderVersionRepair
     ) -> None:
         self._catalog = context.catalog
         self._membership = context.membership

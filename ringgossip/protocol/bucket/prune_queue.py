@@ -23,7 +23,7 @@ from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave, goes_a
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
 _MAX_STORED: Final = 4096
 _MAX_SAVES: Final = 32

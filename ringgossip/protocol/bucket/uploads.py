@@ -37,7 +37,7 @@ from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.lateness import Timeline
-from ringgossip.protocol.replicas.replica_map import entry_of, version_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
 

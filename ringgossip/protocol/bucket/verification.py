@@ -14,7 +14,7 @@ from ringgossip.protocol.bucket.jobs import Culprit, Failed, Verify
 from ringgossip.protocol.bucket.uploads import Uploads
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.wire.messages import VERIFY, BucketNews, BucketWanted
 
 _ASK_AGAIN: Final = 5.0  # seconds between the requests of a caller that waits for a verification

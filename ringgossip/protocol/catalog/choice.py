@@ -18,10 +18,10 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
-from ringgossip.protocol.replicas.older_versions import OlderVersions
-from ringgossip.protocol.replicas.shared_storage import SharedStorage
-from ringgossip.protocol.replicas.undo import Undo
+from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
+from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
+from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 
 # After startup, an author that is not in the member list yet counts as living for this many seconds.
 _MEETING_SECONDS: Final = 30.0
@@ -80,10 +80,10 @@ class Choice:
         self,
         context: Context,
         *,
-        older_versions: OlderVersions,
+        older_versions: OlderVersionLookup,
         shared_storage: SharedStorage,
         last_checkpoints: LastCheckpoints,
-        undo: Undo,
+        undo: UndoCopies,
         is_reading: Callable[[str, str, float], bool],
     ) -> None:
         self._membership = context.membership

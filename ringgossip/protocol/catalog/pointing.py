@@ -15,7 +15,7 @@ from ringgossip.protocol.catalog.choice import Choice, Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.older_versions import OlderVersions
+from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 
 # Returns whether a target is delivered on this node, or no rule here delivers it.
 IsThere = Callable[[Target], bool]
@@ -50,7 +50,7 @@ def first_usable(versions: Iterable[Record], delivered: Stamped | None, is_there
 class Pointing:
     """Amends the decisions of `Choice.delivery`. It has no state of its own."""
 
-    def __init__(self, context: Context, *, choice: Choice, older_versions: OlderVersions) -> None:
+    def __init__(self, context: Context, *, choice: Choice, older_versions: OlderVersionLookup) -> None:
         self._choice = choice
         self._versions = context.versions
         self._older_versions = older_versions

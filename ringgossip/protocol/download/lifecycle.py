@@ -34,7 +34,7 @@ from ringgossip.protocol.download.sources import HolderSearch
 from ringgossip.protocol.download.supply import Supply
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 
 STALLED = 30.0  # seconds without progress until a download is reported as stalled

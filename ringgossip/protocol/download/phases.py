@@ -16,7 +16,7 @@ from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 
 
 class Phases:

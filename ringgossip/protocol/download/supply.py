@@ -12,7 +12,7 @@ from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.sources import ChunkSource
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 
 NO_HOLDER = "no holder is reachable"
 

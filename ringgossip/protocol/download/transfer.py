@@ -36,7 +36,7 @@ from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weights import SMALL_BYTES, Lane
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.wire.messages import Interest
 

@@ -14,7 +14,7 @@ from ringgossip.protocol import core
 from ringgossip.protocol.peer import on_bucket, on_certificates, on_copies, on_links, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL, MEMBERSHIP, TRANSFERS, Scope
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.wire import messages as wire
 from ringgossip.wire.messages import Message
 

@@ -56,7 +56,7 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.peer.schedule import ALL, TRANSFERS
 from ringgossip.protocol.peer.verbs.table import TASKS
-from ringgossip.protocol.replicas.extraction import ExtractJob
+from ringgossip.protocol.replicas.deleted_games.extraction import ExtractJob
 from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.wire.messages import Message, SignalTold
@@ -344,7 +344,7 @@ class PeerCore:
         """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies.
 
         `awaits_more` keeps the drain open while the driver publishes. It then repeats the call without it.
-        See `replicas/drain.py` for `is_stop` and `is_brief`. After a stop the others await this node, unless
+        See `replicas/redundancy/drain.py` for `is_stop` and `is_brief`. After a stop the others await this node, unless
         `is_last` says that its machine may not return.
         """
         m = self.machines

@@ -47,37 +47,37 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.reachability import Reachability
-from ringgossip.protocol.replicas.awaiting import Awaiting
-from ringgossip.protocol.replicas.backups import Backups
-from ringgossip.protocol.replicas.cleanups import CleanUps
-from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
-from ringgossip.protocol.replicas.departed import Departed
-from ringgossip.protocol.replicas.drain import Drain
-from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.endings import Endings
-from ringgossip.protocol.replicas.eviction import Eviction
-from ringgossip.protocol.replicas.expiry import Expiry
-from ringgossip.protocol.replicas.extraction import Extraction
-from ringgossip.protocol.replicas.growing import GrowingFiles
-from ringgossip.protocol.replicas.guard import Guard
-from ringgossip.protocol.replicas.inventory import Inventory, Versions
-from ringgossip.protocol.replicas.keep_rules import KeepRules
-from ringgossip.protocol.replicas.last_checkpoint import LastCheckpoints
-from ringgossip.protocol.replicas.older_versions import OlderVersions
-from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.predecessors import Predecessors
-from ringgossip.protocol.replicas.rebalancing import Rebalancing
-from ringgossip.protocol.replicas.recall import Recall
-from ringgossip.protocol.replicas.relaying import Relaying
-from ringgossip.protocol.replicas.repair import Pushes, Repair
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
-from ringgossip.protocol.replicas.shared_storage import SharedStorage
-from ringgossip.protocol.replicas.stragglers import Stragglers
-from ringgossip.protocol.replicas.survivors import Substitution, Survivors
-from ringgossip.protocol.replicas.trash import Trash, disk_at_start
-from ringgossip.protocol.replicas.undo import Undo
-from ringgossip.protocol.replicas.unsent import UnsentVersions
-from ringgossip.protocol.replicas.verification import Verification
+from ringgossip.protocol.replicas.deleted_games.extraction import Extraction
+from ringgossip.protocol.replicas.deleted_games.hidden_deletions import HiddenDeletions
+from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import RedundantPredecessors
+from ringgossip.protocol.replicas.history.expired_downloads import ExpiredDownloads
+from ringgossip.protocol.replicas.history.expiry import Expiry
+from ringgossip.protocol.replicas.history.trash import Trash, disk_at_start
+from ringgossip.protocol.replicas.history.trash_queries import TrashQueries
+from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
+from ringgossip.protocol.replicas.holdings.departed_holders import DepartedHolders
+from ringgossip.protocol.replicas.holdings.ended_versions import EndedVersions
+from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
+from ringgossip.protocol.replicas.holdings.placement import Placement
+from ringgossip.protocol.replicas.holdings.relayed_receipts import RelayedReceipts
+from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, entry_of
+from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.holdings.unsent_versions import UnsentVersions
+from ringgossip.protocol.replicas.redundancy.absent_holders import AbsentHolders
+from ringgossip.protocol.replicas.redundancy.backup_copies import BackupCopies
+from ringgossip.protocol.replicas.redundancy.drain import Drain
+from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions, Substitution
+from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
+from ringgossip.protocol.replicas.redundancy.repair import Pushes, Repair
+from ringgossip.protocol.replicas.removal.delivery_needs import DeliveryNeeds
+from ringgossip.protocol.replicas.removal.eviction import Eviction
+from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
+from ringgossip.protocol.replicas.removal.guard import Guard
+from ringgossip.protocol.replicas.removal.keep_rules import KeepRules
+from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
+from ringgossip.protocol.replicas.removal.offload_verification import OffloadVerification
+from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
 from ringgossip.protocol.requests.requests import Requests, Signals
 from ringgossip.protocol.requests.tasks import Tasks
@@ -233,7 +233,7 @@ class Machines:
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
-        self.endings = Endings(catalog, flags, versions, self._has_compared)
+        self.endings = EndedVersions(catalog, flags, versions, self._has_compared)
         self.replica_map = replica_map = ReplicaMap(
             inventory,
             rng,
@@ -320,7 +320,7 @@ class Machines:
             unverified=lambda: self.admission.waiting(),
             recount=lambda record, now: self.survivors.copy_dropped(entry_of(record), now),
         )
-        self.older_versions: OlderVersions = OlderVersions(context, self.placement.bucket)
+        self.older_versions: OlderVersionLookup = OlderVersionLookup(context, self.placement.bucket)
         self.admission = Admission(
             self.catalog,
             lambda one: (
@@ -340,8 +340,8 @@ class Machines:
 
     def _build_replicas(self, context: Context, restored: Restored) -> None:
         """Construct the machines that repair, retain and verify copies, and the bucket."""
-        self.awaiting: Awaiting = Awaiting(context)
-        self.departed = Departed(context)
+        self.awaiting: AbsentHolders = AbsentHolders(context)
+        self.departed = DepartedHolders(context)
         self.shared_storage = SharedStorage(context)
         self.growing = GrowingFiles(context)
         self.keep = KeepRules(context, self.growing)
@@ -355,9 +355,9 @@ class Machines:
             is_being_signed=lambda record: self.authorship.is_signing_content_of(record),
             is_readable=lambda record: self.choice.readable(record) == record,
         )
-        self.undo: Undo = Undo(context, guard=self.guard, keep=self.keep)
+        self.undo: UndoCopies = UndoCopies(context, guard=self.guard, keep=self.keep)
         self.trash: Trash = Trash(context, restored.disk)
-        self.recall = Recall(context, self.trash)
+        self.recall = TrashQueries(context, self.trash)
         self.expiry = Expiry(
             context,
             guard=self.guard,
@@ -365,8 +365,8 @@ class Machines:
             undo=self.undo,
             caught_up=self._has_compared,
         )
-        self.predecessors = Predecessors(context, self.guard)
-        self.stragglers = Stragglers(
+        self.predecessors = RedundantPredecessors(context, self.guard)
+        self.stragglers = ExpiredDownloads(
             self.catalog, self.transfer, self.last_checkpoints, self.placement.save_of
         )
         self.series = Series(self.catalog)
@@ -380,7 +380,7 @@ class Machines:
             end=self.retention_rules.expire,
             caught_up=self._has_compared,
         )
-        self.clean_ups: CleanUps = CleanUps(
+        self.clean_ups: HiddenDeletions = HiddenDeletions(
             context,
             extraction=self.extraction,
             is_quota_short=self.quotas.is_short,
@@ -391,8 +391,8 @@ class Machines:
         self.eviction = Eviction(
             context, keep=self.keep, guard=self.guard, rebalancing=self.rebalancing, growing=self.growing
         )
-        self.backups: Backups = Backups(context, guard=self.guard, eviction=self.eviction)
-        self.earlier: EarlierVersions = EarlierVersions(
+        self.backups: BackupCopies = BackupCopies(context, guard=self.guard, eviction=self.eviction)
+        self.earlier: OlderVersionRepair = OlderVersionRepair(
             context,
             older_versions=self.older_versions,
             guard=self.guard,
@@ -412,9 +412,9 @@ class Machines:
             unsent=self.unsent_versions,
             is_uploading=lambda: self.bucket.uploads.is_uploading(),
         )
-        self.verification = Verification(context, self.eviction)
-        self.survivors = Survivors(context, self.older_versions, self.repair, self.earlier)
-        self.relaying = Relaying(
+        self.verification = OffloadVerification(context, self.eviction)
+        self.survivors = LostVersions(context, self.older_versions, self.repair, self.earlier)
+        self.relaying = RelayedReceipts(
             context,
             self.valid_certificate,
             lambda holder: self.replica_map.booked(holder, partial(self.catalog.is_by, self.name)),

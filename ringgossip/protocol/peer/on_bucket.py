@@ -12,7 +12,7 @@ from ringgossip.protocol.core import BucketChanged, BucketRead, Out, Tell, Verif
 from ringgossip.protocol.membership.node_metadata import fault_of, read_meta
 from ringgossip.protocol.peer import on_certificates, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
 
 def done(m: Machines, ticket: int, result: Result, now: float) -> Out:

@@ -15,7 +15,7 @@ them all: `machines.py` shows the class of each, whose module explains it. These
 
 A version is *routine* (`Record.is_routine`) if only the content of a growing file has changed; see
 `protocol/routine/`. `anchor_of` is equal for a non-routine version and all the routine ones that follow it.
-`replicas/claims.py` explains the *claims* that keep a copy, and the *causes* that remove one.
+`replicas/holdings/claims.py` explains the *claims* that keep a copy, and the *causes* that remove one.
 """
 
 from ringgossip.config.settings import PRIORITIES
@@ -46,7 +46,7 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
+from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.wire.messages import (
     EarlierOffer,
     Have,
@@ -199,7 +199,7 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
 def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     """Delete a copy or move it into the trash; do nothing to it if it must stay.
 
-    A user may have pinned the copy since its removal was proposed. So the guard (`replicas/guard.py`), which
+    A user may have pinned the copy since its removal was proposed. So the guard (`replicas/removal/guard.py`), which
     checks every removal against the copy's claims, decides at this moment.
     """
     if m.guard.obstacle(leaving, now):

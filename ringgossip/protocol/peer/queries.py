@@ -28,9 +28,9 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import offload
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import Heard
-from ringgossip.protocol.replicas.copies import Purpose, are_enough
-from ringgossip.protocol.replicas.repair import MAX_WORST, Shortage
-from ringgossip.protocol.replicas.replica_map import entry_of, version_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of, version_of
+from ringgossip.protocol.replicas.holdings.required_copies import Purpose, are_enough
+from ringgossip.protocol.replicas.redundancy.repair import MAX_WORST, Shortage
 from ringgossip.protocol.requests.answers import Short, SyncProgress
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Waiting

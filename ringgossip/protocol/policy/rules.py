@@ -11,7 +11,7 @@ a change (`rescans.py`).
 - Kinds that our role wants are pulled immediately. Artifacts that we were chosen to hold wait until
   membership is stable: a node that has just started sees no peers, and would choose itself for everything.
 - A lost member's copies still count for repair during a grace period, because most lost members return.
-  After that, `replicas/awaiting.py` decides for each artifact whether it is safe to wait longer.
+  After that, `replicas/redundancy/absent_holders.py` decides for each artifact whether it is safe to wait longer.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -158,16 +158,20 @@ class Rules:
         self._would_evict = would_evict
         self._is_needed = is_needed  # by `deliver:`, whatever `keep:` says (see `delivery_needs`)
         self._incumbents = incumbents
-        self.awaited = awaited  # the absent holders that keep their place (see `replicas/awaiting.py`)
-        # These two limit backup copies (see `replicas/backups.py`).
+        self.awaited = (
+            awaited  # the absent holders that keep their place (see `replicas/redundancy/absent_holders.py`)
+        )
+        # These two limit backup copies (see `replicas/redundancy/backup_copies.py`).
         self._may_volunteer = may_volunteer
         self._has_room = has_room
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
-        self.limited_kinds: tuple[str, ...] = ()  # see `replicas/keep_rules.py`
+        self.limited_kinds: tuple[str, ...] = ()  # see `replicas/removal/keep_rules.py`
         self.is_leaving = False  # during a drain, and for a while after it
         self.is_drained = False  # the same, unless that drain is only a stop
-        self.overdue_until = 0.0  # Unix seconds by our unconfirmed clock, or 0; see `replicas/expiry.py`
+        self.overdue_until = (
+            0.0  # Unix seconds by our unconfirmed clock, or 0; see `replicas/history/expiry.py`
+        )
         self.ranking = Ranking(catalog, current)
         self._rescans = Rescans(catalog, timing, now, keys_of=keys_of, is_unplaced=is_unplaced)
         spreading = Spreading(self, members=members, member=member, alive=alive, rng=rng, choose=choose)
@@ -652,7 +656,7 @@ class Rules:
         if self._is_downloading(record.key):
             return False
         if self._current(record) is None:
-            return True  # It is lost. `survivors.py` has it downloaded when a holder returns.
+            return True  # It is lost. `redundancy/lost_versions.py` has it downloaded when a holder returns.
         visible = self._visible(record.key)
         if not self.is_backup_copy(record):
             return visible == record

@@ -5,7 +5,7 @@ it was chosen as a holder because (a) yields too few copies, or (c) it was reque
 locally from the same node metadata, and all reach the same answer: weighted rendezvous hashing needs
 no coordination, and when a member leaves only its copies move. *Incumbents*, which already hold the
 artifact, come before the hash, so nothing moves when a member joins. An absent holder that repair
-waits for (`replicas/awaiting.py`) keeps its place.
+waits for (`replicas/redundancy/absent_holders.py`) keeps its place.
 
 Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.

@@ -4,5 +4,11 @@ Nothing here does I/O. A state machine gets the monotonic time as `now`, and ret
 such as messages to send and files to delete, which a driver carries out. One with timers has `next_wakeup`,
 which says when to call its `wake`.
 
-Begin with `inventory.py` (what is here), `claims.py` (why it stays) and `guard.py` (when it may go).
+Each package imports only those above it in this list:
+
+    holdings/        Who holds what?
+    removal/         When may this node delete a copy?
+    history/         What becomes of an expired, overwritten or deleted file?
+    deleted_games/   How are games kept that a program has deleted from its database?
+    redundancy/      Are there enough copies, and who makes another?
 """

@@ -20,9 +20,9 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.eligibility import No
-from ringgossip.protocol.replicas.rebalancing import Rebalancing
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
-from ringgossip.protocol.replicas.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
+from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted
 
 _MAX_PENDING = 10_000

@@ -30,7 +30,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.wanting import wanted_kinds
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
+from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.requests.answers import (
     FAILED,
     MOVED,

@@ -24,10 +24,10 @@ from ringgossip.protocol.download.supply import NO_HOLDER
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
 from ringgossip.protocol.policy.wanting import Wanted
 from ringgossip.protocol.policy.weights import push_weight
-from ringgossip.protocol.replicas.awaiting import Awaiting
-from ringgossip.protocol.replicas.claims import Claim, blocking, claims_text, public_name
-from ringgossip.protocol.replicas.guard import Guard
-from ringgossip.protocol.replicas.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.holdings.claims import Claim, blocking, claims_text, public_name
+from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.redundancy.absent_holders import AbsentHolders
+from ringgossip.protocol.replicas.removal.guard import Guard
 from ringgossip.results import Explanation as Explanation
 from ringgossip.results import WaitingView as WaitingView
 
@@ -112,7 +112,7 @@ class Explainer:
     """Read-only queries that explain the state of a single artifact."""
 
     def __init__(
-        self, context: Context, shared_storage: SharedStorage, guard: Guard, awaiting: Awaiting
+        self, context: Context, shared_storage: SharedStorage, guard: Guard, awaiting: AbsentHolders
     ) -> None:
         self._me = context.membership.me
         self._catalog = context.catalog

@@ -11,7 +11,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.links.breakers import BreakerView
-from ringgossip.protocol.replicas.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.results import TransferView as TransferView
 from ringgossip.results import UploadView as UploadView
 

@@ -41,7 +41,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.weights import kind_rank
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.protocol.upload.compression import Compression, is_slow, least_gain, pays_off

@@ -40,7 +40,7 @@ from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import (
     BreakerSettings,
     DownloadSettings,

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from ringgossip.folders.delivery.saves import SaveDeliveries
-from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from tests.node.companion_files import SLOW, read, write
 from tests.node.mirror_run import REST, Run, files, on_peers
 from tests.search import virtual_time
@@ -237,7 +237,7 @@ async def test_drain_hands_over_the_last_whole_save_if_half_of_the_next_was_lost
     await lose_half_a_save(a, b, c)
     with (
         patch.object(SaveDeliveries, "take_searches", return_value=()),
-        patch.object(EarlierVersions, "_last_whole_saves", return_value=[]),
+        patch.object(OlderVersionRepair, "_last_whole_saves", return_value=[]),
     ):
         await start(c)
         await trio.sleep(10)

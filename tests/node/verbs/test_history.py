@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from ringgossip.protocol.replicas import trash
+from ringgossip.protocol.replicas.history import trash
 from tests.node.mirror_run import REST, Run, files, full, on_peers, restart, write
 from tests.search.quiet import until_quiet
 

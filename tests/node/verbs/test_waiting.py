@@ -12,7 +12,7 @@ from ringgossip.config.settings import DiskRules
 from ringgossip.errors import TimedOut
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.protocol.replicas import survivors
+from ringgossip.protocol.replicas.redundancy import lost_versions
 
 pytestmark = pytest.mark.trio
 SLOW = Bandwidth(receive_bytes_per_second=1000.0)
@@ -74,7 +74,7 @@ async def test_older_copy_comes_with_a_warning_but_never_against_newer_than(peer
 async def test_wait_settles_for_the_surviving_version_when_the_author_goes(
     peer, publish, monkeypatch
 ) -> None:
-    monkeypatch.setattr(survivors, "GRACE", 0.2)
+    monkeypatch.setattr(lost_versions, "GRACE", 0.2)
     async with peer("bob", bandwidth=SLOW) as bob:
         async with peer("alice", bob.address) as alice:
             await publish(alice, copies=1)

@@ -24,7 +24,7 @@ from ringgossip.protocol.bucket.pruning import Chain, removable
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.core import Draft, UseBucket
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.bucket import BucketJobs

@@ -11,7 +11,7 @@ from ringgossip.content.catalog import Catalog, CatalogLimits
 from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, Record, unpack_record
 from ringgossip.protocol.catalog.authorship import Authorship, Out
 from ringgossip.protocol.core import NEVER, Draft, Persist, Published, PublishRefused
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 
 CONTENT = manifest_of(2)
 

@@ -12,7 +12,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Life, Record
 from ringgossip.protocol.catalog.authorship import ALONE, Authorship
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 
 SECOND = 10**9
 

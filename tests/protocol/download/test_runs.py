@@ -11,7 +11,7 @@ from ringgossip.config.settings import Budget
 from ringgossip.content.runs import chunks_in_body
 from ringgossip.events import BadChunk
 from ringgossip.protocol.core import AcceptBody, DiscardBody, LinkId, Out, Send, SendChunk, Tell
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import RuleSettings, UploadSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.specs import PeerSpec

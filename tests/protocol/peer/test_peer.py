@@ -35,7 +35,7 @@ from ringgossip.protocol.core import (
     VerifyRecords,
 )
 from ringgossip.protocol.peer import PeerCore, dispatch
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import (
     MESSAGES,

@@ -6,7 +6,7 @@ from cores import core, world_of
 
 from ringgossip.content.record import Life, make_record
 from ringgossip.protocol.core import RemoveCopy
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.wire.messages import Holding

@@ -3,7 +3,7 @@
 from artifacts import Origin, manifest_of
 
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.replicas.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 
 ORIGIN = Origin()
 V = [

@@ -5,7 +5,7 @@ from cores import KB, core, quiet, rows, start, sync, told, world_of
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import DataSyncCompleted, DataSyncFailed, OrphanGamesRegistered, signal
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.requests.answers import SyncRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec

@@ -11,7 +11,7 @@ from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest, page_changes
 from ringgossip.protocol.core import AcceptBody, BeginPartial, DiscardBody, LinkId, SendChunk, SendPages
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.compression import SLOW_LINE, Compression
 from ringgossip.protocol.upload.serving import Out, Serving

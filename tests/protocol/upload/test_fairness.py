@@ -11,7 +11,7 @@ from ringgossip.events import BudgetSpent
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LINK, LinkId, PersistSpent, Send, SendChunk, Spent, Tell
 from ringgossip.protocol.policy.weights import share_of
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.serving import Out, Serving
 from ringgossip.wire.messages import Busy, GetChunks

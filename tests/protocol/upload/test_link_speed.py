@@ -8,7 +8,7 @@ from artifacts import Origin, manifest_of, peer
 from ringgossip.config.settings import Budget
 from ringgossip.protocol.core import LinkId, SendChunk
 from ringgossip.protocol.lag import Lag
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.compression import Line, is_slow
 from ringgossip.protocol.upload.link_speed import LinkSpeed

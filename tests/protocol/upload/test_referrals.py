@@ -10,7 +10,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LinkId, Out, Send, SendChunk
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings, UploadSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation import PeerSpec, World

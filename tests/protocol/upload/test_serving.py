@@ -11,7 +11,7 @@ from ringgossip._base.bit_set import BitSet
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LINK, NEVER, LimitHit, LinkId, Send, SendChunk, SendPages
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.serving import Out, Serving
 from ringgossip.protocol.upload.upload_queue import BACKGROUND, CRITICAL

@@ -8,7 +8,7 @@ from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.protocol.core import Cause, Out, RemoveCopy
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.replicas.guard import obstacle_text
+from ringgossip.protocol.replicas.removal.guard import obstacle_text
 from ringgossip.protocol.requests.answers import GcRequest, GcRow
 from ringgossip.protocol.requests.tasks import Pause, Task
 

@@ -1,4 +1,4 @@
-"""`versions` and `wait --version`. `replicas/older_versions.py` finds and downloads older versions."""
+"""`versions` and `wait --version`. `replicas/holdings/older_version_lookup.py` finds and downloads older versions."""
 
 from collections.abc import Iterable
 from heapq import merge
@@ -14,7 +14,7 @@ from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs.wait import ask, first_exchange, is_intact, slot_of
 from ringgossip.protocol.policy.eligibility import CODES
-from ringgossip.protocol.replicas.recall import Survey
+from ringgossip.protocol.replicas.history.trash_queries import Survey
 from ringgossip.protocol.requests.answers import Arrived, HistoryRequest, KeptVersion, WaitRequest
 from ringgossip.protocol.requests.tasks import Pause, Task
 from ringgossip.wire.messages import HistoryWanted

@@ -1,0 +1,326 @@
+"""When room is short, replace an old version of a database by just the rows that were deleted from it.
+
+A user deletes 1 % of the rows (*games*) of a 10 GB database. So that those rows are not lost, each holder
+keeps the whole old version, as a *predecessor*. An *extract* (`content/extracts.py`) is a new artifact with
+only the deleted rows, which frees the other 99 %.
+
+1. `begin` chooses a predecessor and its *successor*: the next later version on this node. Each holder makes
+   its own extract, because holders have different successors.
+2. The caller copies the rows that the successor lacks, verifies and syncs them, and publishes them.
+3. `succeeded` proposes to remove the predecessor. `Guard`, which checks every removal, requires that the
+   successor and the extract are still here.
+
+A job's progress is not stored. After a crash the predecessor is still there, and the job starts again with
+the same name for its extract.
+
+In this file, an artifact's *visible* version is the newest complete one on this node. An artifact is *listed*
+until it *ends*: it expires, is withdrawn, or its author is retired.
+"""
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from ringgossip._base.text import bytes_text, count_text
+from ringgossip.content.catalog import Unlisted
+from ringgossip.content.descent import Descent, deleted_between, deleted_share, descent
+from ringgossip.content.extracts import extract_name, is_extract
+from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
+from ringgossip.protocol.replicas.removal.guard import Guard, Unmet, obstacle_text
+
+MIN_BYTES: Final = 2**20  # A smaller predecessor is not worth another artifact.
+# A trainer may get three extracts of one version: its own, the author's and a backup holder's.
+_MIN_GAIN: Final = 3
+_RETRY: Final = 60.0  # seconds after a first failure; it doubles, because each attempt reads two whole files
+_MAX_RETRY: Final = 6 * 3600.0
+_COOLDOWN: Final = 300.0  # seconds between attempts on one database; `Extraction._can_wait` says why
+_BURST: Final = 4  # attempts before the first cooldown, so that a few deletions in a row cause no delay
+_QUIET: Final = 3600.0  # seconds without an attempt until the next burst
+_PILE: Final = 4  # With more wasted copies of a database (`Extraction.excess`), extract even if room is left.
+_REMEDY: Final = "free some space; or run `withdraw --up-to` on its author, and then `gc --force` here"
+
+
+class ExtractJob(NamedTuple):
+    """Copy the rows of `predecessor` that `successor` lacks, if they take at most `max_bytes`."""
+
+    predecessor: Record
+    successor: Record
+    max_bytes: int
+
+
+class _Failure(NamedTuple):
+    reason: str
+    retry_at: float
+    delay: float
+    successor: Record
+
+
+class _Attempts(NamedTuple):
+    in_a_row: int = 0
+    last_at: float = 0.0
+
+
+class Extraction:
+    """The state machine that chooses predecessors to extract, one at a time, and ends our extracts."""
+
+    def __init__(
+        self,
+        context: Context,
+        *,
+        guard: Guard,
+        may_publish: Callable[[str, str], bool],
+        end: Callable[[Record, Life, float], Out],
+        caught_up: Callable[[], bool],
+    ) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._rules = context.rules
+        self._versions = context.versions
+        self._guard = guard
+        self._may_publish = may_publish
+        self._end = end
+        self._caught_up = caught_up
+        self._failures: dict[Record, _Failure] = {}
+        self._stuck: dict[Record, str] = {}  # predecessor whose room we need -> why it cannot be extracted
+        self._attempts: dict[ArtifactKey, _Attempts] = {}
+        self._cooling: set[ArtifactKey] = set()  # the databases that are in a cooldown
+        # Predecessors whose extract came too late: a new version deleted more of their games during the job.
+        self._overtaken: set[Record] = set()
+
+    # --- choosing ---------------------------------------------------------------------------------
+
+    def candidates(self) -> list[Record]:
+        """Return the predecessors that we would extract if room were short, the oldest first."""
+        found = filter(self._is_candidate, self._versions.predecessors())
+        return sorted(found, key=lambda record: record.sequence)
+
+    def _is_candidate(self, record: Record) -> bool:
+        """Return whether a version is of the sort that an extract may replace.
+
+        It must be an older version of a listed database, of at least `MIN_BYTES`. One that the user wants
+        whole, by a pin or by `versions: N`, is not.
+        """
+        if record.kind != "games" or record.is_folder or is_extract(record.key):
+            return False
+        if record.size < MIN_BYTES:
+            return False
+        newest = self._catalog.get(record.key)
+        if newest is None or self._context.endings.ended(record) or self._catalog.unlisted(record):
+            return False  # An extract would list its games again.
+        if record.sequence >= newest.sequence or descent(record, newest) is Descent.FORKED:
+            return False  # The author was restored from a backup, and has yet to learn of this version.
+        is_kept_by_versions = len(self._later(record)) < newest.life.versions and newest.life.versions > 1
+        return not (is_kept_by_versions or newest.life.pinned or self._context.flags.is_pinned(record.key))
+
+    def _later(self, record: Record) -> list[Record]:
+        """Return the later versions that stay here, the nearest first: it lacks the fewest rows."""
+        staying = [*self._versions.predecessors_of(record.key), self._versions.visible(record.key)]
+        later = (held for held in staying if held is not None and held.sequence > record.sequence)
+        return sorted(later, key=lambda held: held.sequence)
+
+    def needs_successor(self, key: ArtifactKey) -> bool:
+        """Return whether an artifact has a predecessor that may yet be compared with its newest version."""
+        predecessors = self._versions.predecessors_of(key)
+        return any(record not in self._stuck and self._is_candidate(record) for record in predecessors)
+
+    def could_extract(self, record: Record) -> bool:
+        """Return whether, as far as we know, we could extract a version once it is a predecessor."""
+        return (
+            self._is_candidate(record) and not self._rules.is_leaving and not self._obstacle(record, now=0.0)
+        )
+
+    def excess(self, later: Record) -> float:
+        """Estimate how many whole copies are wasted on the predecessors of `later`.
+
+        We keep a whole old database for the games that were deleted before the next version here. A copy kept
+        for a tenth of its games counts 0.8; for half or more, 0.
+        """
+        predecessors = self._versions.predecessors_of(later.key)
+        kept = [
+            held
+            for held in predecessors
+            if deleted_between(held, later) and descent(held, later).is_same_file
+        ]
+        kept.sort(key=lambda held: held.sequence)
+        return sum(max(0.0, 1 - 2 * deleted_share(*pair)) for pair in pairwise([*kept, later]))
+
+    def _piled_up(self, candidates: list[Record]) -> list[Record]:
+        """Return the candidates whose database wastes more than `_PILE` copies, and is in no cooldown."""
+        newest = filter(None, map(self._versions.visible, {record.key for record in candidates}))
+        keys = {record.key for record in newest if self.excess(record) > _PILE}
+        return [record for record in candidates if record.key in keys and record.key not in self._cooling]
+
+    def begin(self, has_file: Callable[[Record], bool], reserved: int, now: float) -> ExtractJob | None:
+        """Start the next job and return it, or None. The caller then calls `succeeded` or `failed`.
+
+        The free space decides which predecessors are considered:
+
+        - If another whole copy fits, only those of a database that wastes more than `_PILE` copies.
+        - If the disk is already beyond its limits, all of them.
+        - In between, all but those that can wait for a cooldown (`_can_wait`).
+
+        `has_file` is False for a version that is stored as a delta. Downloads leave `reserved` bytes free.
+        The job's successor is protected from removal until the job is finished.
+        """
+        candidates = self.candidates()
+        self._failures = {record: self._failures[record] for record in candidates if record in self._failures}
+        self._overtaken.intersection_update(candidates)
+        self._stuck = {}
+        if not candidates or self._rules.is_leaving:
+            return None  # A leaving node may have handed over its data already, without the new extract.
+        refused = [record for _retry_at, record, _reason in self._context.transfer.progress.refused()]
+        self._update_cooldowns(now)
+        # The next deletion of games, like a download that our disk has refused, needs room for a whole copy.
+        if self._rules.fits("games", reserved + max(record.size for record in candidates + refused)):
+            job = self._choose(self._piled_up(candidates), has_file, now)
+            self._stuck = {}  # The disk does not need their room.
+        elif not self._rules.fits("games", growth=0):
+            job = self._choose(candidates, has_file, now)
+        else:
+            due = [record for record in candidates if not self._can_wait(record, refused)]
+            job = self._choose(due, has_file, now)
+        if job is not None:
+            self._versions.retain(job.successor)
+        return job
+
+    def _update_cooldowns(self, now: float) -> None:
+        self._attempts = {key: made for key, made in self._attempts.items() if now < made.last_at + _QUIET}
+        self._cooling = {
+            key
+            for key, made in self._attempts.items()
+            if made.in_a_row >= _BURST and now < made.last_at + _COOLDOWN
+        }
+
+    def _can_wait(self, record: Record, refused: list[Record]) -> bool:
+        """Return whether to put off the extraction of a predecessor until its database's cooldown is over.
+
+        A program may keep a rolling window: each version deletes the oldest games, and adds at least as many
+        (`hidden_deletions.py`). One predecessor then also has the games that the next versions will delete. If we
+        extracted it at once, the next version would only make us keep another whole copy.
+
+        `refused` are the downloads that wait for room. If there are any, we normally extract at once.
+        """
+        if record.key not in self._cooling or record in self._failures:
+            return False
+        if refused:
+            # The last extract came too late. So would the next, while this database's versions keep arriving.
+            return record in self._overtaken and all(waiting.key != record.key for waiting in refused)
+        visible = self._versions.visible(record.key)
+        newest = self._catalog.get(record.key)
+        if visible is None or newest is None or descent(record, visible).may_lack_data:
+            return False
+        if descent(visible, newest).may_lack_data:
+            return False  # `newest` must be stored beside `visible`, and may be waiting for that much quota.
+        return deleted_between(record, visible) > 0
+
+    def _choose(
+        self, candidates: list[Record], has_file: Callable[[Record], bool], now: float
+    ) -> ExtractJob | None:
+        """Return a job for the first candidate that can be extracted now; note in `_stuck` why any cannot."""
+        job = None
+        for record in filter(has_file, candidates):
+            successor = next(filter(has_file, self._later(record)), None)
+            if successor is None:
+                self._stuck[record] = "no later version is stored here as a whole file"
+            elif obstacle := self._obstacle(record, now):
+                self._stuck[record] = obstacle
+            elif job is None and not self._guard.obstacle(_removal(record, successor, extract=None), now):
+                job = ExtractJob(record, successor, record.size // _MIN_GAIN)
+        return job
+
+    def _obstacle(self, record: Record, now: float) -> str:
+        """Return, for people, why a predecessor cannot be extracted now; empty if it can."""
+        failure = self._failures.get(record)
+        if failure is not None and now < failure.retry_at and not self._successor_grew(record, failure):
+            return failure.reason
+        if not self._may_publish(record.kind, extract_name(record)):
+            return f"this node may not publish its deleted rows as {extract_name(record)}"
+        return ""
+
+    def _successor_grew(self, record: Record, failure: _Failure) -> bool:
+        """Return whether a failed attempt used a far too small successor, and a large enough one is here.
+
+        A snapshot that was taken while the program rewrote its database lacks most rows, so the extract would
+        have been too large. With the completed file, another attempt is worthwhile at once.
+        """
+        enough = record.size - record.size // _MIN_GAIN
+        later = self._later(record)
+        return bool(later) and failure.successor.size < enough <= later[0].size
+
+    # --- results ----------------------------------------------------------------------------------
+
+    def succeeded(self, job: ExtractJob, extract: Record | None, now: float) -> Out:
+        """Finish a job, and return the removal of its predecessor if that is still safe.
+
+        `extract` is the published extract; None if the successor lacks no row. The predecessor stays if the
+        guard objects, if the successor was lost, or if more of its games were deleted during the job: the
+        extract lacks those.
+        """
+        key = job.predecessor.key
+        self._attempts[key] = _Attempts(self._attempts.get(key, _Attempts()).in_a_row + 1, now)
+        if self._versions.is_comparison_stale(job.predecessor, job.successor):
+            self._versions.release(job.successor)
+            self._failures.pop(job.predecessor, None)
+            self._attempts[key] = _Attempts(_BURST, now)
+            self._overtaken.add(job.predecessor)
+            return []
+        removal = _removal(job.predecessor, job.successor, extract)
+        # The guard would accept a later version instead, but the extract completes only this one.
+        is_lost = not self._context.inventory.holds(job.successor)
+        if obstacle := Unmet.NOT_CONTAINED if is_lost else self._guard.obstacle(removal, now):
+            self.failed(job, obstacle_text(obstacle), now, is_final=False)
+            return []
+        self._versions.release(job.successor)
+        return [removal]
+
+    def failed(self, job: ExtractJob, reason: str, now: float, *, is_final: bool) -> None:
+        """Finish a job whose predecessor has to stay, and retry it with exponential backoff.
+
+        With `is_final`, it is retried only after a restart, or once `_successor_grew` is true.
+        """
+        self._versions.release(job.successor)
+        before = self._failures.get(job.predecessor)
+        delay = _RETRY if before is None else min(2 * before.delay, _MAX_RETRY)
+        self._failures[job.predecessor] = _Failure(
+            reason, NEVER if is_final else now + delay, delay, job.successor
+        )
+
+    def problems(self) -> list[Problem]:
+        """Return a warning while the disk needs the room of predecessors that stay whole."""
+        stuck = list(filter(self._context.inventory.holds, self._stuck))
+        if not stuck:
+            return []
+        largest = max(stuck, key=lambda record: record.size)
+        versions = count_text(len(stuck), "earlier database", "earlier databases")
+        text = (
+            f"the disk is short of space, but keeps {versions} "
+            f"({bytes_text(sum(record.size for record in stuck))}) for their deleted games, "
+            f"such as {largest.key.text}@{largest.sequence}: {self._stuck[largest]}"
+        )
+        return [problem("predecessors_kept", text, _REMEDY)]
+
+    # --- the end of an extract --------------------------------------------------------------------
+
+    def end_outdated(self, now: float) -> Out:
+        """Withdraw or expire each extract of ours if the version that it was made from has ended.
+
+        An extract thus lasts as long as its predecessor would have. This scans all our copies.
+        """
+        if not self._caught_up():
+            return []  # The source may have been published again while this peer was down.
+        out: Out = []
+        for record in self._versions.all_visible():
+            if record.origin == self._context.name and (ended := self._context.endings.source_ended(record)):
+                out += self._end(record, Life(expired=ended is Unlisted.EXPIRED), now)
+        return out
+
+
+def _removal(predecessor: Record, successor: Record, extract: Record | None) -> RemoveCopy:
+    if extract is None:
+        reason = f"all its rows are in version {successor.sequence}"
+        return RemoveCopy(predecessor, Cause.REDUNDANT, reason, within=(successor,))
+    reason = f"room is short, and its deleted rows are now in {extract.key.text}"
+    return RemoveCopy(predecessor, Cause.REDUNDANT, reason, within=(successor, extract))

@@ -1,0 +1,345 @@
+"""Decide whether to keep the old version of a database when new rows hide that others were deleted.
+
+*Games* are the rows of a SQLite database, or the lines of a JSON Lines file. A program deletes its 100 oldest
+games and adds 100 new ones. The total has not fallen, so this *clean-up* is *hidden*; only the author's
+signed count of deletions (`deleted_between`) shows it. A rolling window does that in every version, so such a
+version is treated as continuing the one before it (`content/descent.py`), and is sent and applied as cheaply
+as any other.
+
+The download then replaces the holder's *visible* version, its newest complete one, and the 100 games would be
+lost. To save them, the holder can keep the replaced version as a *predecessor*. It may later shrink that to
+an *extract*: a small database with only the deleted games. It decides just before the replacement:
+
+| situation | the replaced version |
+|---|---|
+| a predecessor here has the deleted games | is removed, so a rolling window costs one copy per full turn |
+| there is room, or an extract will make room | stays as a predecessor |
+| new games would not fit, or copies pile up faster than they are extracted | is removed, with a warning |
+| a program has written to it | is no longer the signed version: see `storage/incoming/changed_replicas.py` |
+
+On the author's own machine, the user deletes games in order to free disk space. So the author keeps a version
+only if its deleted games have reached no other node, only well below the disk's limits, and only until
+`redundancy/older_version_repair.py` has sent it.
+"""
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.text import bytes_text
+from ringgossip.content.descent import deleted_between, deleted_share, descent, has_deleted_games_of
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import Finalise, Out, Persist
+from ringgossip.protocol.replicas.deleted_games.extraction import MIN_BYTES, Extraction
+
+_MAX_EXCESS: Final = 8  # whole copies that a database's predecessors may waste; see `Extraction.excess`
+_MAX_SMALL_EXCESS: Final = 64  # the same for databases that are too small to be extracted
+_MAX_EXTRACTED_SHARE: Final = 0.25  # If a larger share of the games was deleted, an extract saves too little.
+# The share of the disk to leave unused. On a disk that is filled to its limit, the next checkpoint would stop
+# all downloads of games.
+_HEADROOM: Final = 0.1
+# An *overdraft* is a predecessor that is kept beyond the `disk:` limits, because its extract will soon
+# replace it. Downloads of new games pause until then.
+_MAX_OVERDRAFTS: Final = 4  # per database and hour
+_NEARLY_FULL: Final = 2**29  # If a copy would leave this many bytes free, it did not fail for lack of space.
+_HOUR: Final = 3_600_000  # in the milliseconds of `Life.published_at`
+_WARNING_TIME: Final = 24 * _HOUR
+_MAX_GAPS: Final = 16
+_MAX_DATABASES: Final = 10_000
+
+
+class _Obstacle(NamedTuple):
+    """Why deleted games were not kept, and what the user can do. Both texts appear in the warning."""
+
+    cause: str
+    remedy: str
+
+
+_MISSED: Final = _Obstacle(
+    "some were deleted before this node received them",
+    "set `collect: true` here to get those that other nodes kept; pause the clean-ups next time",
+)
+_OVER_QUOTA: Final = _Obstacle("another copy would exceed its quota", "raise `quota:`")
+
+
+class _Database:
+    """What has recently happened to one database. Times are `Life.published_at` values, not our clock's."""
+
+    def __init__(self) -> None:
+        self.keeping: Record | None = None  # the version that the last decision kept
+        self.lost: Record | None = None  # a damaged visible version, until the next download replaces it
+        self.failed_at: int | None = None  # when the store last failed to keep a predecessor
+        self.overdrafts: list[int] = []  # when copies went beyond the disk's limits
+        # The last version at which we had to give up deleted games, and why.
+        self.not_kept: tuple[Record, _Obstacle] | None = None
+        # A *gap* is two versions between which games were added and deleted again, so that neither has them.
+        self.gaps: list[tuple[Record, Record]] = []
+
+
+class HiddenDeletions:
+    """The state machine that decides which versions stay for the games of hidden clean-ups."""
+
+    def __init__(
+        self,
+        context: Context,
+        *,
+        extraction: Extraction,
+        is_quota_short: Callable[[Record], bool],
+        is_sent: Callable[[ArtifactKey, int], bool],
+        hand_over: Callable[[Record], Out],
+    ) -> None:
+        self._rules = context.rules
+        self._versions = context.versions
+        self._extraction = extraction
+        self._is_quota_short = is_quota_short
+        self._is_sent = is_sent
+        self._hand_over = hand_over
+        self._databases: dict[ArtifactKey, _Database] = {}
+
+    def finalising(self, record: Record) -> Finalise:
+        """Return the effect that installs the complete download `record`.
+
+        First decide whether the visible version stays as a predecessor; `rejected` takes that decision back.
+        Also note the gap that this version opens or fills, for `problems`.
+        """
+        visible = self._versions.visible(record.key)
+        if visible is None:
+            self._replace_lost(record)
+        elif deleted_between(visible, record) and not self._versions.keeps_visible(record):
+            self._decide(visible, record)
+        if visible is not None and _has_missed_games(visible, record) and self._rules.takes(record):
+            database = self._database(record.key)
+            database.gaps = [*database.gaps[-_MAX_GAPS:], (visible, record)]
+        elif record.key in self._databases:
+            database = self._databases[record.key]
+            database.gaps = [rest for gap in database.gaps for rest in _remaining_gaps(record, *gap)]
+        return self._versions.finalising(record)
+
+    def persisting(self, record: Record) -> Out:
+        """Return the effects that store our own new version `record`.
+
+        If games were deleted since the visible version, first decide whether that stays as a predecessor.
+        """
+        visible = self._versions.visible(record.key)
+        if visible is None:
+            return [Persist(record)]
+        out = self._keep_unsent(visible, record) if deleted_between(visible, record) else []
+        return [*out, Persist(record, keep_predecessor=self._versions.is_to_keep(visible))]
+
+    def _keep_unsent(self, visible: Record, record: Record) -> Out:
+        """Keep our visible version, if it fits, for the deleted games that no other node has received.
+
+        A program writes games during a network outage, and deletes them before it is over. Our snapshot is
+        then their only copy. Returns the effects that queue it for being sent.
+        """
+        # Every version from the sequence `deleted_since` up to `visible` has all the deleted games.
+        if self._is_sent(record.key, record.life.deleted_since):
+            return []  # Another node has received one of those versions, and keeps the games.
+        if self._versions.keeps_visible(record):
+            return self._hand_over(visible)
+        is_covered = self._rely_on_predecessor(visible, record)
+        if is_covered:
+            return []
+        database = self._database(record.key)
+        if obstacle := self._obstacle(database, visible, record):
+            database.not_kept = record, obstacle
+            return []
+        self._versions.keep_when_superseded(visible)
+        return self._hand_over(visible)
+
+    def consider_offer(self, offered: Record, newest: Record) -> str:
+        """Return the code with which a collector declines another holder's predecessor; empty to accept it.
+
+        A *collector* is a node that merges the games of all databases into one. Holders of a rolling window
+        keep different versions for the same games, so most offers add nothing. A collector needs one only if
+        it missed games while it was offline, and accepts none that would take the room for new games.
+
+        Also sets or clears the warning that the offered games were not kept for lack of room.
+        """
+        if descent(offered, newest).is_separate:
+            return ""  # This is no clean-up: the offer is of an earlier file with the same name.
+        if not _may_add_games(offered, [*self._versions.held(offered.key), newest]):
+            return "not_wanted"
+        if self._is_quota_short(offered):
+            obstacle = _OVER_QUOTA
+        elif not self._rules.fits(offered.kind, offered.size + self._headroom(offered)):
+            obstacle = self._no_room(offered)
+        else:
+            database = self._databases.get(offered.key)
+            if database is not None and database.not_kept and database.not_kept[0] == offered:
+                database.not_kept = None
+            return ""
+        self._database(offered.key).not_kept = offered, obstacle
+        return "disk"
+
+    def losing(self, record: Record) -> None:
+        """Remember a visible database that is damaged, so that the next download can be compared with it.
+
+        Call this before the copy is removed from the inventory.
+        """
+        if KINDS[record.kind].has_games and self._versions.visible(record.key) == record:
+            self._database(record.key).lost = record
+
+    def _replace_lost(self, record: Record) -> None:
+        """Handle a download that follows a damaged version, if `losing` has noted one.
+
+        The damaged version cannot be kept. But a predecessor may have the games that were deleted since, and
+        must then be marked as needed.
+        """
+        database = self._databases.get(record.key)
+        if database is None or database.lost is None:
+            return
+        lost, database.lost = database.lost, None
+        if deleted_between(lost, record) and not descent(lost, record).may_lack_data:
+            self._rely_on_predecessor(lost, record)
+
+    def _database(self, key: ArtifactKey) -> _Database:
+        """Return the state of a database, creating it if needed. The least recently used is forgotten."""
+        database = self._databases.get(key) or _Database()
+        put_newest(self._databases, key, database, _MAX_DATABASES)
+        return database
+
+    def _rely_on_predecessor(self, visible: Record, record: Record) -> bool:
+        """Return whether a predecessor has the games deleted since `visible`; if so, mark it as needed."""
+        for kept in sorted(self._versions.predecessors_of(record.key), key=lambda held: held.sequence):
+            if has_deleted_games_of(kept.sequence, visible, record) and descent(kept, visible).is_same_file:
+                self._versions.rely_on(kept, visible)
+                return True
+        return False
+
+    def _decide(self, visible: Record, record: Record) -> None:
+        """Apply the module's table to `visible`, some of whose games the download `record` lacks."""
+        is_covered = self._rely_on_predecessor(visible, record)
+        if is_covered:
+            return
+        database = self._database(record.key)
+        database.overdrafts = [time for time in database.overdrafts if _is_within(_HOUR, time, record)]
+        if obstacle := self._obstacle(database, visible, record):
+            database.not_kept = record, obstacle
+            return
+        if not self._rules.fits(record.kind, record.size):
+            database.overdrafts.append(record.life.published_at)
+        database.keeping = visible
+        self._versions.keep_when_superseded(visible)
+
+    def _obstacle(self, database: _Database, visible: Record, record: Record) -> _Obstacle | None:
+        """Return why `visible` cannot be kept beside its successor `record`; None if it can."""
+        if self._extraction.excess(record) >= (
+            _MAX_EXCESS if record.size >= MIN_BYTES else _MAX_SMALL_EXCESS
+        ):
+            return _Obstacle(
+                "recent games are deleted too often to keep a copy each time",
+                "delete the oldest games first, or in larger batches",
+            )
+        if self._is_quota_short(visible):
+            return _OVER_QUOTA
+        return None if self._has_room(database, visible, record) else self._no_room(record)
+
+    def _no_room(self, record: Record) -> _Obstacle:
+        return _Obstacle(
+            "the disk has no room for another copy",
+            f"make room for {bytes_text(record.size + self._headroom(record))} more within `disk:`",
+        )
+
+    def _has_room(self, database: _Database, visible: Record, record: Record) -> bool:
+        """Return whether the disk can take one more copy of this database.
+
+        If `_headroom` is 0, the copy may even exceed the `disk:` limits: up to four times an hour, if at most
+        a quarter of its games were deleted, and if nothing is known to prevent its extract.
+        """
+        disk = self._rules.disk
+        has_failed = database.failed_at is not None and _is_within(_HOUR, database.failed_at, record)
+        if has_failed and disk is not None and disk.free < record.size + _NEARLY_FULL:
+            # Trust the store's recent failure over our estimate. Only the store knows how much space its
+            # reserve and its spare files leave.
+            return False
+        if headroom := self._headroom(record):
+            return self._rules.fits(record.kind, record.size + headroom)
+        if self._rules.fits(record.kind, record.size):
+            return True
+        if len(database.overdrafts) >= _MAX_OVERDRAFTS:
+            return False
+        is_extract_small = deleted_share(visible, record) <= _MAX_EXTRACTED_SHARE
+        return is_extract_small and self._extraction.could_extract(visible)
+
+    def _headroom(self, record: Record) -> int:
+        """Return how many bytes must remain below the disk's limits after another copy is kept.
+
+        That is a tenth of the disk for our own database, or if a predecessor has lost too many games for an
+        extract to save much. Otherwise it is 0.
+        """
+        disk = self._rules.disk
+        shares = (deleted_share(kept, record) for kept in self._versions.predecessors_of(record.key))
+        is_extract_large = max(shares, default=0.0) > _MAX_EXTRACTED_SHARE
+        if disk is None or not (is_extract_large or self._versions.is_ours(record)):
+            return 0
+        return int(_HEADROOM * (disk.used + disk.free))
+
+    def rejected(self, record: Record) -> None:
+        """Undo the decision of `finalising`, because the store could not install the download `record`."""
+        visible = self._versions.visible(record.key)
+        if visible is None:
+            return
+        self._versions.cancel_reliance(visible)
+        database = self._databases.get(record.key)
+        if database is not None and database.keeping == visible:
+            database.keeping = None
+            database.failed_at = record.life.published_at
+            self._versions.cancel_keeping(visible)
+
+    def problems(self) -> list[Problem]:
+        """Return a warning about the last database whose deleted games were not kept."""
+        for key, database in reversed(self._databases.items()):
+            visible = self._versions.visible(key)
+            losses = [(later, _MISSED) for _, later in database.gaps]
+            losses += [database.not_kept] if database.not_kept else []
+            if visible is None or not losses:
+                continue
+            record, obstacle = max(losses, key=lambda loss: loss[0].sequence)
+            if _is_within(_WARNING_TIME, record.life.published_at, visible):
+                text = f"games that were deleted from {key.text} were not kept here: {obstacle.cause}"
+                return [problem("deleted_games_not_kept", text, f"if you need such games, {obstacle.remedy}")]
+        return []
+
+
+def _has_missed_games(visible: Record, record: Record) -> bool:
+    """Return whether games were added after `visible`, and deleted again before `record`.
+
+    We hold a window of 1,000 games and go offline. The next version that we get reports 3,000 deletions, so
+    we never had 2,000 of those games.
+    """
+    return deleted_share(visible, record) > 1 and not has_deleted_games_of(visible.sequence, visible, record)
+
+
+def _may_add_games(record: Record, others: list[Record]) -> bool:
+    """Return whether `record` may have games that its older and newer neighbours among `others` lack."""
+    by_sequence = sorted(others, key=lambda other: other.sequence)
+    after = next((other for other in by_sequence if other.sequence > record.sequence), None)
+    if after is None or not descent(record, after).is_same_file:
+        return True
+    if not deleted_between(record, after):
+        return descent(record, after).may_lack_data
+    return not any(
+        has_deleted_games_of(before.sequence, record, after) and descent(before, record).is_same_file
+        for before in by_sequence
+    )
+
+
+def _remaining_gaps(arrived: Record, earlier: Record, later: Record) -> list[tuple[Record, Record]]:
+    """Return the gaps that remain between `earlier` and `later`, now that the version `arrived` is here.
+
+    We missed games between versions 10 and 40, and now receive 25. Games may still be missing between 10 and
+    25, between 25 and 40, in both ranges or in neither.
+    """
+    if not earlier.sequence < arrived.sequence < later.sequence:
+        return [(earlier, later)]
+    return [pair for pair in pairwise((earlier, arrived, later)) if _has_missed_games(*pair)]
+
+
+def _is_within(span: int, time: int, record: Record) -> bool:
+    """Return whether `record` was published less than `span` milliseconds before or after `time`."""
+    return abs(record.life.published_at - time) < span

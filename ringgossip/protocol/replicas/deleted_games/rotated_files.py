@@ -1,0 +1,79 @@
+"""Find files under other names that may make a kept old version redundant.
+
+When a file of *games* (rows of SQLite, or lines of JSON Lines) is replaced by other content, holders keep its
+old version as a *predecessor*, so that no game is lost. But a log rotation moves `g.jsonl` to `g.jsonl.1`,
+then to `g.jsonl.2`, and so on, and thus replaces the content of every name. Without this search, a holder
+would keep the same games once for each of those names.
+"""
+
+from bisect import bisect_left
+from functools import cached_property
+from itertools import islice
+from typing import Final
+
+from ringgossip.content.record import Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.removal.guard import Guard
+
+_MAX_COMPARED: Final = 4  # files that `longer_lines` returns
+_MAX_VISITED: Final = 64  # files that it considers
+
+
+def _modified(record: Record) -> int:
+    return record.life.modified_ns
+
+
+class RotatedFiles:
+    """Searches the versions on this node. It caches their list, so make a new one for each round."""
+
+    def __init__(self, inventory: Inventory, versions: Versions, guard: Guard) -> None:
+        self._inventory = inventory
+        self._versions = versions
+        self._guard = guard
+
+    def twin(self, predecessor: Record) -> Record | None:
+        """Return a version with the same content that can take a predecessor's place."""
+        twins = self._inventory.with_content(predecessor.root)
+        return next((twin for twin in twins if self._can_stand_in(twin, predecessor)), None)
+
+    def longer_lines(self, predecessor: Record) -> list[Record]:
+        """Return a few larger JSON Lines files of the same author that may begin with the predecessor.
+
+        We received `g.jsonl` with 90 lines. It got 10 more and was rotated, so `g.jsonl.1` has all its games
+        but another hash. The files that were modified soonest after it come first. The caller compares the
+        bytes.
+        """
+        files = self._lines.get(predecessor.origin, []) if predecessor.is_jsonl else []
+        first = bisect_left(files, _modified(predecessor), key=_modified)
+        longer = (file for file in files[first : first + _MAX_VISITED] if file.size > predecessor.size)
+        by_root = {file.root: file for file in longer if self._can_stand_in(file, predecessor)}
+        return list(islice(by_root.values(), _MAX_COMPARED))
+
+    @cached_property
+    def _lines(self) -> dict[str, list[Record]]:
+        """The JSON Lines versions on this node, by author, sorted by modification time."""
+        by_author: dict[str, list[Record]] = {}
+        for record in sorted((held for held in self._inventory.versions() if held.is_jsonl), key=_modified):
+            by_author.setdefault(record.origin, []).append(record)
+        return by_author
+
+    def _can_stand_in(self, other: Record, predecessor: Record) -> bool:
+        """Return whether we could rely on `other` in place of the predecessor, if it has the same games.
+
+        `other` must have the same author and kind but another name, and expire no sooner. It must also be a
+        replica that will stay: the newest version of its name here, or a predecessor published later.
+        """
+        is_sibling = (other.kind, other.origin) == (predecessor.kind, predecessor.origin)
+        if not is_sibling or other.name == predecessor.name or not KINDS[other.kind].has_games:
+            return False
+        if self._versions.is_ours(other):
+            return False  # Our copy may be the user's file, which the next rotation deletes.
+        if other.expires_at and not 0 < predecessor.expires_at <= other.expires_at:
+            return False
+        # Only the later of two predecessors can replace the other, so that every holder keeps the same one.
+        is_later = (
+            self._versions.is_predecessor(other) and other.life.published_at > predecessor.life.published_at
+        )
+        stays = is_later or self._versions.visible(other.key) == other
+        return stays and self._guard.can_stand_in(other, predecessor)

@@ -1,0 +1,108 @@
+"""Let a slow node finish a checkpoint that later ones replace during its download.
+
+A trainer writes `step-100.pth`, `step-200.pth` and so on: a *series*. Each checkpoint *expires by count* when
+later ones replace it, under `newest: N` or in a folder that is shared with `mirror`. An expiry normally
+cancels the download. So a node that downloads more slowly than the trainer writes would never get any.
+
+Therefore one expired *save* per series may finish, for as long as its downloads progress. A save is the files
+that a program wrote together, such as a model and its optimizer. `removal/guard.py` makes the sources keep those
+files during the download, and makes this node keep them until it has a newer checkpoint.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import Members
+from ringgossip.content.sidecars import is_bundle
+from ringgossip.content.steps import numbered_folders
+from ringgossip.protocol.core import NEVER, Out
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
+
+_CHECK: Final = 5.0  # seconds between checks that the downloads still progress
+
+
+class ExpiredDownloads:
+    """The state machine for the downloads that outlive their artifact's expiry."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        transfer: Transfer,
+        last_checkpoints: LastCheckpoints,
+        save_of: Callable[[Record], Members],
+    ) -> None:
+        self._save_of = save_of
+        self._catalog = catalog
+        self._transfer = transfer
+        self._last_checkpoints = last_checkpoints
+        self._finishing: dict[Record, None] = {}  # expired versions whose downloads may finish
+        self._due = NEVER
+
+    def ended(self, key: ArtifactKey, now: float) -> Out:
+        """Stop the download of an artifact that is no longer listed, unless it may finish.
+
+        `step-100` expires while we download it, and the download continues. If `step-200` expires too before
+        `step-100` has arrived, the download of `step-200` is stopped: only one save of a series may finish.
+        """
+        record = self._transfer.under_way(key)
+        if record is not None and self._may_finish(record, now):
+            save = self._save_of(record)
+            rivals = [other for other in self._finishing if _are_rivals(other, record, save)]
+            are_rivals_done = all(self._transfer.under_way(rival.key) != rival for rival in rivals)
+            if are_rivals_done:
+                self._finishing[record] = None
+                self._due = min(self._due, now + _CHECK)
+                return [effect for rival in rivals for effect in self._revoke_permission(rival, now)]
+        return self._cancel_download(key, now)
+
+    def _cancel_download(self, key: ArtifactKey, now: float) -> Out:
+        """Stop a download, and delete its partial file if the download will never be resumed.
+
+        That is so if the checkpoint has expired by count, unless its author only renamed it.
+        """
+        wanted, newest = self._transfer.wanted(key), self._catalog.get(key)
+        is_over = newest is not None and self._catalog.is_rotated_out(newest) and not newest.life.renamed
+        out = self._transfer.ended(key, now)
+        return out + self._transfer.discard(wanted.root) if wanted is not None and is_over else out
+
+    def is_finishing(self, key: ArtifactKey) -> bool:
+        """Return whether this artifact's download goes on although it has expired."""
+        return any(record.key == key for record in self._finishing)
+
+    def _may_finish(self, record: Record, now: float) -> bool:
+        """Return whether an expired version is still arriving, and we hold no checkpoint that replaces it."""
+        is_wanted = not is_bundle(record) and self._last_checkpoints.is_last_of_series(record)
+        return is_wanted and self._transfer.is_progressing(record, now)
+
+    def _revoke_permission(self, record: Record, now: float) -> Out:
+        """Take back a download's permission to finish, and stop it unless its artifact is listed again."""
+        del self._finishing[record]
+        return self._cancel_download(record.key, now) if self._catalog.is_unlisted(record.key) else []
+
+    def wake(self, now: float) -> Out:
+        """Give up the downloads that have stalled, and forget those that have ended."""
+        out: Out = []
+        for record in list(self._finishing):
+            if not self._may_finish(record, now):
+                out += self._revoke_permission(record, now)
+        self._due = now + _CHECK if self._finishing else NEVER
+        return out
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due
+
+
+def _are_rivals(one: Record, other: Record, save_of_other: Members) -> bool:
+    """Return whether two versions belong to different checkpoints of one series.
+
+    The files of one save are no rivals. Nor are those that two machines write into the same numbered folder,
+    such as `step-100/rank0.pt` and `step-100/rank1.pt`.
+    """
+    is_same_save = save_of_other.files.get(one.name) == one
+    folders = numbered_folders(one.name)[-1:]  # the innermost one; empty if there is none
+    is_same_step = one.origin != other.origin and folders and folders == numbered_folders(other.name)[-1:]
+    return one != other and one.series == other.series and not (is_same_save or is_same_step)

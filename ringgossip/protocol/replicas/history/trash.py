@@ -1,0 +1,415 @@
+"""The trash: keep the overwritten and deleted files of shared folders for a week, within one budget.
+
+A trainer saves `step-300.pth` and deletes `step-100.pth` from its *mirror*, a shared folder whose deletions
+are replicated too. The name has then *ended*, and the catalog calls it *unlisted*, as it does after an
+expiry, a withdrawal or the author's retirement. Readers no longer see the file, but the user may want it back
+tomorrow. So our replica comes here instead of being deleted, once it has no *claim* left: no reason to stay
+in the inventory, such as a pin or a running download. So does an overwritten version of `best.pth`.
+
+A version in the trash keeps its file and its row in the index, but leaves the inventory. So it is not
+announced, served, delivered, repaired, uploaded or counted, and ten thousand of them slow no other rule
+down. When a user requests one, it is *recalled* (`trash_queries.py`): for a *lease* of ten minutes, it is both in
+the trash and in the inventory.
+
+The author decides which versions may be kept (`Life.history_from`), and `trash_order.py` which go first. A
+*save*, the files that a program wrote together, is deleted whole. The manual's "history" is the trash plus
+the copies that `undo_copies.py` keeps outside the budget.
+
+A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
+`sequence` the version number, and `root` the hash of the content.
+"""
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from math import inf
+from typing import Final
+
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.disk_use import DiskUse
+from ringgossip.content.catalog import Unlisted
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import members_of
+from ringgossip.events import ArtifactEvicted
+from ringgossip.identity.certificate import allows_kind
+from ringgossip.kinds import KINDS
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import NEVER, Evict, Out, Restored, Tell
+from ringgossip.protocol.policy.quotas import Account, charge_of
+from ringgossip.protocol.replicas.history.trash_order import EndedSave, Limit, beyond
+from ringgossip.protocol.replicas.history.undo_copies import ENDED_TOGETHER, WEEK
+from ringgossip.protocol.replicas.removal.keep_window import counts_toward_newest
+
+MAX_FILES: Final = 10_000
+_MAX_BYTES: Final = 20 * 10**9
+_DISK_SHARE: Final = 0.1
+_FREE_SHARE: Final = 0.2
+_DELAY: Final = 0.5  # seconds to wait, so that one check handles all files of a save
+_INTERVAL: Final = 30.0
+_BATCH: Final = 1000  # files deleted per check
+
+
+def disk_at_start(restored: Restored) -> DiskUse | None:
+    """Return the first reading of the disk, with the restored trash as free space."""
+    trashed = flag_rows.trashed(restored.flags)
+    size = sum(record.size for record in restored.holdings if (record.key, record.sequence) in trashed)
+    return None if restored.disk is None else restored.disk.without(size)
+
+
+class Trash:
+    """The state machine that keeps these versions, and deletes them when a limit is reached."""
+
+    def __init__(self, context: Context, disk: DiskUse | None) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._rules = context.rules
+        self._versions = context.versions
+        self._disk = disk
+        self._saves: dict[EndedSave, None] = {}
+        self._save_of: dict[Record, EndedSave] = {}
+        self._by_key: dict[ArtifactKey, dict[bytes, Record]] = {}  # by root: a content is kept once
+        self._ungrouped: dict[Record, None] = {}  # new in the trash, and not yet joined with their saves
+        # These two are about overwritten or deleted versions that a claim still keeps out of the trash.
+        self._ended_at: dict[Record, int] = {}  # see `ended_at`
+        self._refused: dict[Record, None] = {}  # Their save exceeds the budget, or was deleted meanwhile.
+        self.size = 0
+        self._size_at_reading = 0  # `size` when `_disk` was measured
+        self._due = NEVER
+
+    def restore(self, holdings: Iterable[Record], flags: flag_rows.FlagRows) -> tuple[Record, ...]:
+        """Take those of the store's versions that were in the trash, and return the others."""
+        ended_at = flag_rows.trashed(flags)
+        others = []
+        for record in holdings:
+            if (record.key, record.sequence) in ended_at:
+                self._add(record, ended_at[record.key, record.sequence], self._context.started_at)
+            else:
+                others.append(record)
+        self._size_at_reading = self.size
+        return tuple(others)
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def __contains__(self, record: Record) -> bool:
+        return record in self._save_of
+
+    def records(self, key: ArtifactKey | None = None) -> list[Record]:
+        """Return the versions in the trash: all, or those of one artifact."""
+        return list(self._save_of if key is None else self._by_key.get(key, {}).values())
+
+    def budget(self) -> int:
+        """Return the most bytes that the trash may take.
+
+        That is `disk: {history_bytes}` if set. Otherwise it is a tenth of the disk and at most 20 GB, or 0 if
+        the volume reports no plausible size.
+        """
+        if (given := self._rules.settings.disk.history_bytes) is not None:
+            return given
+        disk = self._disk
+        if disk is not None and not disk.is_plausible:
+            return 0  # We could not notice that the volume is filling up.
+        return _MAX_BYTES if disk is None else min(_MAX_BYTES, int(_DISK_SHARE * (disk.used + disk.free)))
+
+    def as_free(self, disk: DiskUse | None) -> DiskUse | None:
+        """Return a reading of the disk in which the trash counts as free space."""
+        return None if disk is None else disk.without(self.size)
+
+    def ended_at(self, record: Record) -> int:
+        """Return when a version that we hold was overwritten or deleted, in its author's Unix milliseconds.
+
+        If we did not see that happen, use the earliest publication of a later record that we know.
+        """
+        if record in self._save_of:
+            return self._save_of[record].ended_at
+        if record in self._ended_at:
+            return self._ended_at[record]
+        # We have restarted since, or got it only afterwards.
+        newest = self._catalog.get(record.key) or record
+        later = [held for held in self._versions.claims(record.key) if held.sequence > record.sequence]
+        return min(version.life.published_at for version in (*later, self._catalog.history_terms(newest)))
+
+    def takes(self, record: Record) -> bool:
+        """Return whether a version that is about to be removed goes into the trash instead.
+
+        It must be a replica that fits the budget, and that its author allows holders to keep. Content that
+        stays anyway, as a later version or under a new name, is not taken.
+        """
+        newest = self._catalog.get(record.key)
+        if newest is None or self._versions.is_ours(record) or record in self._refused:
+            return False
+        if (
+            record.size > self.budget()
+            or not self.budget()
+            or not self._catalog.is_in_history(record, newest)
+        ):
+            return False
+        if record in self._save_of:
+            return True  # It was recalled.
+        held = self._versions.claims(record.key)  # all versions of this name in the inventory
+        if any(other.root == record.root and other.sequence > record.sequence for other in held):
+            return False  # A pin or a rollback has published the same content as a later version.
+        if newest.life.renamed and newest.root == record.root:
+            return False  # It lives on under its new name.
+        if KINDS[record.kind].live:
+            # Such a file is published again and again as it grows, like a log. Keep only the last version
+            # before its deletion. If the name is in use again, `since` is the sequence of that deletion.
+            end_sequence = newest.sequence if self._catalog.unlisted(newest) else newest.life.since
+            return record.sequence <= end_sequence and not any(
+                record.sequence < other.sequence <= end_sequence for other in held
+            )
+        is_superseded = record != newest
+        return is_superseded or bool(self._catalog.unlisted(newest))
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def put(self, record: Record, now: float) -> Out:
+        """Keep a version that `takes` has accepted, and that has left the inventory."""
+        if record in self._save_of:
+            return []
+        ended_at = max(1, self.ended_at(record))  # Storing 0 would delete the row.
+        self._ended_at.pop(record, None)
+        out = self._drop_twin(record)
+        self._add(record, ended_at, now)
+        return [*out, flag_rows.store_trashed(record.key, record.sequence, ended_at)]
+
+    def _add(self, record: Record, ended_at: int, now: float) -> None:
+        """Add a version as a save of its own. `_group` joins it with its other files at the next check."""
+        save = self._save_of[record] = EndedSave(ended_at)
+        save.add(record)
+        self._saves[save] = self._ungrouped[record] = None
+        self._by_key.setdefault(record.key, {})[record.root] = record
+        self.size += record.size
+        self._due = min(self._due, now + _DELAY)
+
+    def forget(self, record: Record) -> Out:
+        """Take a version out of the trash, but delete nothing: its file is gone, or in use again."""
+        self._ended_at.pop(record, None)
+        self._refused.pop(record, None)
+        save = self._save_of.pop(record, None)
+        if save is None:
+            return []
+        save.remove(record)
+        if not save.files:
+            del self._saves[save]
+        of_key = self._by_key.get(record.key, {})
+        of_key.pop(record.root, None)
+        if not of_key:
+            self._by_key.pop(record.key, None)
+        self._ungrouped.pop(record, None)
+        self.size -= record.size
+        return [flag_rows.store_trashed(record.key, record.sequence, ended_at=0)]  # 0 deletes the row.
+
+    def arrived(self, record: Record, now: float) -> Out:
+        """Handle a version that is now complete here: take it, or one with its content, out of the trash.
+
+        Also schedule a check, because the new version leaves the trash less room under `keep:` and `quota:`.
+        """
+        if self._saves:
+            self._due = min(self._due, now + _DELAY)
+        return self.forget(record) if record in self._save_of else self._drop_twin(record)
+
+    def _drop_twin(self, record: Record) -> Out:
+        """Remove from the trash the version of this artifact that has the same content, if there is one.
+
+        A rollback publishes the bytes of version 3 as version 9. The store keeps one file for both and gives
+        it to the later version, so 3 is no longer kept separately.
+        """
+        twin = self._by_key.get(record.key, {}).get(record.root)
+        if twin is None:
+            return []
+        ended_at = self.ended_at(twin)
+        out = self.forget(twin)
+        if not self._context.inventory.holds(twin):
+            return [*out, Evict(twin)]
+        # The twin is recalled, so it stays in the inventory until its lease ends.
+        put_newest(self._ended_at, twin, ended_at, MAX_FILES)
+        return out
+
+    def superseded(self, newest: Record, before: Record | None) -> Out:
+        """Handle the catalog replacing `before` by `newest`, which is a new version or the end of the name.
+
+        Note when our copy ceased to be current, and delete the artifact's versions in the trash that may no
+        longer be kept. A `withdraw` by the user deletes them; a deletion from a mirror does not.
+        """
+        # This is `newest`, or the record with which another trainer has expired the name.
+        change = self._catalog.history_terms(newest)
+        held = self._versions.visible(newest.key)  # our newest complete version
+        is_outdated = held is not None and (change.withdrawn or held.root != newest.root)
+        # A growing file such as a log (`live`) is kept when it is deleted, but not when it is overwritten.
+        may_be_kept = change.life.history_from and (change.withdrawn or not KINDS[newest.kind].live)
+        if held is not None and is_outdated and may_be_kept and held not in self._ended_at:
+            put_newest(self._ended_at, held, change.life.published_at, MAX_FILES)
+        unlisted = self._catalog.unlisted(newest)
+        if not unlisted and before is not None and before.life.history_from == newest.life.history_from:
+            return []  # An ordinary new version: the author lets us keep the same old ones as before.
+        if unlisted is Unlisted.RETIRED:
+            return []  # Retiring a node deletes nothing.
+        ended = [
+            record for record in self.records(newest.key) if not self._catalog.is_in_history(record, newest)
+        ]
+        return self.delete(ended, "its name was ended")
+
+    def disk_measured(self, disk: DiskUse | None, now: float) -> None:
+        """Handle a new reading of the disk."""
+        self._disk, self._size_at_reading = disk, self.size
+        if self._saves and self.size > self._room_on_disk():
+            self._due = now
+
+    def limits_changed(self, now: float) -> None:
+        """Check soon, because of a reload, or because a download has found no room."""
+        if self._saves:
+            self._due = min(self._due, now + _DELAY)
+
+    # --- what goes --------------------------------------------------------------------------------
+
+    def delete(self, records: Iterable[Record], reason: str) -> Out:
+        """Delete versions from the trash.
+
+        A recalled version keeps its file until its lease ends. It does not return to the trash then, or a
+        member could keep it for ever by recalling it again.
+        """
+        out: Out = []
+        for record in records:
+            if not self._context.inventory.holds(record):
+                out += [Evict(record), Tell(ArtifactEvicted(record.key.text, record.sequence, reason, ()))]
+            out += self.forget(record)
+            if self._context.inventory.holds(record):
+                self._refused[record] = None
+        return out
+
+    def wake(self, now: float) -> Out:
+        """Delete the saves that are too old, or beyond a limit."""
+        out = self._group()
+        going = beyond(self._limits(now), self._saves, self._context.clock.wall(now), self._yields)
+        self._due = now + _INTERVAL if len(going) < len(self._saves) else NEVER
+        deleted = 0
+        for save, reason in going.items():
+            if deleted >= _BATCH:
+                self._due = now + _DELAY / 10
+                break
+            deleted += len(save.files)
+            out += self.delete(list(save.files), reason)
+        return out
+
+    def _yields(self, save: EndedSave) -> bool:
+        """Return whether a save's author may not publish models, and so must not displace them."""
+        signer = self._catalog.certificate(save.sample.signer)
+        return signer is not None and not allows_kind(signer.may, "models")
+
+    def _group(self) -> Out:
+        """Join the new files with the others of their saves, and refuse the saves that exceed the budget."""
+        out: Out = []
+        while self._ungrouped:
+            record, _ = self._ungrouped.popitem()
+            save = self._save_of[record]
+            members = members_of(record, partial(self._ended_with, save)).files.values()
+            for other in dict.fromkeys(filter(None, map(self._save_of.get, members))):
+                if other is not save:
+                    self._merge(other, into=save)
+            # A claim, such as a slow peer's download, may keep a part of the save out of the trash for now.
+            coming = [file for file in members if file not in self._save_of]
+            for file in members:
+                self._ungrouped.pop(file, None)
+            if save.size + sum(file.size for file in coming) > self.budget():
+                self._refused |= dict.fromkeys(coming)
+                out += self.delete(list(save.files), "its save exceeds the history's budget")
+        return out
+
+    def _ended_with(self, save: EndedSave, name: str) -> Iterator[Record]:
+        """Yield the versions of a name, in the trash or the inventory, that ended when `save` did."""
+        key = save.sample.key._replace(name=name)
+        current = None if self._catalog.is_unlisted(key) else self._catalog.get(key)
+        for record in (*self.records(key), *self._versions.claims(key)):
+            if abs(self.ended_at(record) - save.ended_at) <= ENDED_TOGETHER and record != current:
+                yield record
+
+    def _merge(self, other: EndedSave, *, into: EndedSave) -> None:
+        del self._saves[other]
+        for record in other.files:
+            into.add(record)
+            self._save_of[record] = into
+
+    def _limits(self, now: float) -> Iterator[Limit]:
+        """Yield the limits on the trash, in the order in which they are applied.
+
+        Each has a reason, the room, and a function that weighs a save. A limit on age has the room 0. A save
+        that is too old weighs 1 (True) and so exceeds it; the others weigh 0 and are exempt.
+        """
+        clock = self._context.clock
+        wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
+        yield Limit("its time in the history has passed", 0, partial(_is_too_old, wall))
+        yield from self._limits_of_keep(wall)
+        yield from self._limits_of_quotas()
+        yield Limit("the history's budget is used up", self.budget(), lambda save: save.size)
+        yield Limit("the history has too many files", MAX_FILES, lambda save: len(save.files))
+        yield Limit("the disk is short of space", self._room_on_disk(), lambda save: save.size)
+
+    def _room_on_disk(self) -> float:
+        """Return how many bytes the trash may take without crowding out other data.
+
+        A fifth of the disk must stay free, or more if a local writer, such as a commit, has requested that
+        (`disk.wanted`). The largest download that was refused must also fit above `floor_bytes`.
+        """
+        if (disk := self._disk) is None:
+            return inf
+        refused = max((record.size for _, record, _ in self._context.transfer.progress.refused()), default=0)
+        # Each margin is negative if the trash has to shrink. `free` includes the `evictable` bytes, although
+        # our optional files still occupy them.
+        writer_margin = disk.free - disk.evictable - max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
+        download_margin = disk.free - self._rules.settings.disk.floor_bytes - refused
+        return max(0.0, self._size_at_reading + min(writer_margin, download_margin))
+
+    def _limits_of_keep(self, wall: float) -> Iterator[Limit]:
+        """Yield the room that the other replicas leave under each `keep:` rule of node.yaml.
+
+        With `newest: 5` and three models in the inventory, the trash may have two more.
+        """
+        reason = "`keep:` leaves no room for it"
+        kinds = {record.kind for record in self.records()}
+        for rule in (rule for rule in self._rules.settings.keep if rule.kind in kinds):
+            of_kind = (record for record in self._context.inventory.versions() if record.kind == rule.kind)
+            held = [
+                record for record in of_kind if record not in self and record.origin != self._context.name
+            ]
+            if rule.newest is not None:
+                room = rule.newest - sum(map(counts_toward_newest, held))
+                yield Limit(reason, max(0, room), partial(_files_of_kind, rule.kind))
+            if rule.bytes is not None:
+                room = rule.bytes - sum(record.size for record in held)
+                yield Limit(reason, max(0, room), partial(_bytes_of_kind, rule.kind))
+            if rule.seconds is not None:
+                yield Limit(reason, 0, partial(_is_of_kind_and_older, rule.kind, wall - rule.seconds))
+
+    def _limits_of_quotas(self) -> Iterator[Limit]:
+        """Yield the room left in each `quota:` account, for the saves of the authors that share it."""
+        authors: dict[tuple[Account, int], set[str]] = {}
+        sample_by_author = {save.sample.origin: save.sample for save in self._saves}
+        for record in sample_by_author.values():
+            for account_and_room in self._context.transfer.quotas.room(record):
+                authors.setdefault(account_and_room, set()).add(record.origin)
+        for (_, room), origins in authors.items():
+            yield Limit("`quota:` leaves no room for it", room, partial(_charge_of_authors, origins))
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due
+
+
+def _is_too_old(wall: float, save: EndedSave) -> bool:
+    return wall >= min(save.ended_at / 1000 + WEEK, save.expires_at)
+
+
+def _files_of_kind(kind: str, save: EndedSave) -> int:
+    return len(save.files) if save.sample.kind == kind else 0
+
+
+def _bytes_of_kind(kind: str, save: EndedSave) -> int:
+    return save.size if save.sample.kind == kind else 0
+
+
+def _is_of_kind_and_older(kind: str, time: float, save: EndedSave) -> bool:
+    return save.sample.kind == kind and save.saved_at / 1000 <= time
+
+
+def _charge_of_authors(origins: set[str], save: EndedSave) -> int:
+    return sum(map(charge_of, save.files)) if save.sample.origin in origins else 0

@@ -1,0 +1,300 @@
+"""Keep a model's previous files, so that a bad save or a mistaken deletion can be undone.
+
+A trainer overwrites `best.pth` with a broken model, or deletes `step-100.pth` from a *mirror* (a shared
+folder whose deletions are replicated too). Its node cannot know whether that was a mistake, so it marks the
+change as `Life.undoable`. Each node that had received the old file then keeps it as an *undo copy*, for
+`versions`, `wait --version` and `rollback`. An undo copy is one of two things:
+
+- An overwritten version. `holdings/inventory.py` chooses these (`Claim.UNDO`): the previous version of each name, the
+  version that an older file replaced, and the last version before each of the author's latest restarts
+  (`protocol/catalog/going_back.py`).
+- A deleted file. The author announces the deletion with an *end*: a record that has `withdrawn` set. We then
+  *set aside* our copy: it stays in the store, but is no longer delivered. When the trainer later deletes
+  `step-200.pth`, that file *displaces* `step-100.pth` as the undo copy of their *series* (the checkpoints
+  that replace each other).
+
+An undo copy is also removed a week after the change, when other trainers have outranked its author
+(`policy/ranking.py`), or when the disk, a quota or `keep:` needs its room. It may then go into the trash
+(`trash.py`).
+
+Undo copies stay in the inventory, are announced to peers, and need no budget. The trash goes further back,
+but is unannounced and has a budget. The manual calls both "history".
+
+Below, a *save* is the files that a program wrote together, such as a model and its optimizer. The *visible*
+version of a name is the newest complete one on this node.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from ringgossip._base.disk_use import DiskUse
+from ringgossip.content.markers import is_marker
+from ringgossip.content.order import position
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import partners_of
+from ringgossip.content.sidecars import is_bundle
+from ringgossip.content.steps import SAME_STEP
+from ringgossip.events import ArtifactSetAside
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, Tell
+from ringgossip.protocol.policy.eligibility import disk_stops
+from ringgossip.protocol.replicas.removal.guard import Guard
+from ringgossip.protocol.replicas.removal.keep_rules import KeepRules
+
+WEEK: Final = 7 * 86400.0
+_DELAY: Final = 0.5  # seconds to wait, so that one check handles many changes
+_INTERVAL: Final = 30.0
+_COPIES_OF_NEXT_SAVE: Final = 2  # The next save needs room for a replica and for a delivered copy.
+ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
+_SAVED_TOGETHER: Final = 5000  # milliseconds within which files are taken for one save, if no record says so
+
+
+class UndoCopies:
+    """The state machine that sets deleted checkpoints aside, and decides when to remove any undo copy.
+
+    It only proposes a removal. `guard` checks that against other reasons to keep the copy, such as a pin.
+    """
+
+    def __init__(self, context: Context, *, guard: Guard, keep: KeepRules) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._rules = context.rules
+        self._versions = context.versions
+        self._guard = guard
+        self._keep = keep
+        self._ends: dict[ArtifactKey, Record] = {}  # the end of each name whose visible version is set aside
+        self._freed = 0  # bytes removed since the last reading of the disk
+        self._due = NEVER
+
+    def restore(self, flags: flag_rows.FlagRows) -> None:
+        """Load what is set aside, so that it is not delivered again. Restore the catalog and copies first."""
+        for key, sequence in flag_rows.set_aside(flags).items():
+            end = self._catalog.get(key)
+            if end is not None and end.sequence == sequence and self._versions.visible(key) is not None:
+                self._ends[key] = end
+        if self.copies():
+            self.changed(self._context.started_at)
+
+    def copies(self) -> list[Record]:
+        """Return all undo copies: the overwritten versions, and the deleted files that are set aside."""
+        return [*self._versions.previous_versions(), *self._set_aside()]
+
+    def _set_aside(self) -> Iterator[Record]:
+        return filter(None, map(self._versions.visible, self._ends))
+
+    def is_set_aside(self, key: ArtifactKey) -> bool:
+        """Return whether an artifact has expired, and its copy counts as removed for `deliver:`."""
+        return key in self._ends
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def expire(self, removal: RemoveCopy, now: float) -> Out:
+        """Carry out an expiry that the guard allows: remove the copy, or set it aside.
+
+        A trainer deletes `step-100.pth` from its mirror. Our copy is set aside: it disappears from delivery
+        folders, but `rollback` can bring it back. A deleted file that is no undo copy is set aside too, if a
+        user has just requested it (`is_leased`). A file that a retention rule has expired is removed.
+        """
+        record = removal.record
+        end = self._catalog.get(record.key)
+        if end is None or not self._catalog.has_history(end) or self._versions.visible(record.key) != record:
+            return [removal]
+        if not self._is_protected(record, end) and not self._versions.is_leased(record):
+            return [removal]
+        self._ends[record.key] = end
+        # A pledge is our promise to another node, such as a draining trainer, to keep a copy for ten minutes.
+        # If it stayed in force, the checkpoints that this trainer deletes would pile up here.
+        self._guard.end_pledge(record)
+        self.changed(now)
+        return [
+            flag_rows.store_set_aside(record.key, end.sequence),
+            Tell(ArtifactSetAside(record.key.text, record.sequence)),
+        ]
+
+    def _is_protected(self, record: Record, end: Record) -> bool:
+        """Return whether our copy of a deleted file qualifies as an undo copy. `end` is its deletion.
+
+        An author normally keeps none, since its copy is the very file that the user has deleted. It does if
+        two trainers each save a part of every checkpoint. The other trainer may have the only replica of our
+        part of `step-100`. If its machine were lost while saving `step-200`, neither would be complete.
+        """
+        # A bundle packs a model's sidecars, such as its checksum. It stays for as long as the model does.
+        if not end.is_undoable_end or is_bundle(record):
+            return False
+        return not self._versions.is_ours(record) or self.has_other_trainer(record)
+
+    def has_other_trainer(self, record: Record) -> bool:
+        """Return whether we hold a file that another node has saved in this series, at about this time."""
+        since = record.life.published_at - SAME_STEP
+        others = (
+            other
+            for other in self._context.inventory.of_series(record.series)
+            if other.origin != record.origin
+        )
+        return record.kind == "models" and any(other.life.published_at >= since for other in others)
+
+    def forget(self, key: ArtifactKey) -> Out:
+        """Stop treating an artifact as set aside: it has a new record, or its copy is gone."""
+        end = self._ends.pop(key, None)
+        return [] if end is None else [flag_rows.store_set_aside(key, sequence=0)]  # 0 deletes the row.
+
+    def changed(self, now: float) -> None:
+        """Schedule a check, because there may be a new undo copy."""
+        self._due = min(self._due, now + _DELAY)
+
+    def disk_measured(self, now: float) -> None:
+        """Handle a new reading of the disk: check at once if the undo copies are now in the way."""
+        self._freed = 0
+        if self._due != NEVER and self._is_disk_short(self._largest_failed_download(), self._bytes()):
+            self._due = now
+
+    # --- what goes --------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Propose the removal of the undo copies that are displaced or too old, or whose room is needed.
+
+        Age alone does not remove the *last whole save*. If a new model has arrived but its optimizer was
+        lost, readers fall back to the previous pair. Only such undo copies are still delivered, repaired and
+        handed over.
+        """
+        if now < self._due:
+            return []
+        copies = self.copies()
+        self._due = now + _INTERVAL if copies else NEVER
+        displaced = self._displaced()
+        aged = [record for record in copies if self._is_too_old(record, now)]
+        too_old = set(aged).difference(self._context.placement.maybe_of_last_whole_save(aged))
+        kinds_beyond_keep = self._kinds_beyond_keep(copies, displaced)
+        failed_download = self._largest_failed_download()
+        releasable = self._bytes()
+        out: Out = []
+        # Displaced copies come first: they go anyway, and may make enough room. Next are the versions from
+        # before an author's restarts, which are only a precaution. Within each group, the largest is first.
+        precautions = set(self._versions.from_earlier_runs())
+        has_removed_precaution = False
+        copies.sort(key=lambda record: (record not in displaced, record not in precautions, -record.size))
+        for record in copies:
+            if has_removed_precaution and record not in precautions:
+                # Removing the precautions may be enough, but `keep:` and `quota:` show that only at the next
+                # check. Spare the more valuable copies until then.
+                self.changed(now)
+                break
+            if record in displaced:
+                reason = "it has expired"
+            elif record in too_old:
+                reason = "the time to undo its replacement has passed"
+            elif self._guard.has_later_step_back(record):
+                reason = "other nodes have saved this name since"
+            elif record.kind in kinds_beyond_keep or self._context.transfer.quotas.is_short(record):
+                reason = "`keep:` or `quota:` leaves no room for it"
+            elif self._is_disk_short(max(_COPIES_OF_NEXT_SAVE * record.size, failed_download), releasable):
+                reason = "the disk is short of space"
+            else:
+                continue
+            removal = RemoveCopy(record, Cause.UNDO_OVER, reason)
+            if not self._guard.obstacle(removal, now):
+                self._freed += record.size
+                releasable -= record.size
+                has_removed_precaution |= record in precautions
+                out.append(removal)
+        return out
+
+    def _displaced(self) -> set[Record]:
+        """Return the copies that are set aside, except the last deleted checkpoint of each author's series.
+
+        The end states the series. If a user deletes `best.pth` and no complete save replaces it, the author
+        gives that file a series of its own, so that no later deletion displaces it.
+        """
+        by_series: dict[tuple[str, int], list[Record]] = {}
+        for record in self._set_aside():
+            if self._is_protected(record, self._ends[record.key]):
+                by_series.setdefault((record.origin, self._ends[record.key].series), []).append(record)
+        staying = {record for ended in by_series.values() for record in self._last_checkpoint(ended)}
+        return set(self._set_aside()) - staying
+
+    def _last_checkpoint(self, ended: list[Record]) -> list[Record]:
+        """Return the files of the checkpoint that ended last; of several that ended at once, the newest.
+
+        `ended` are the set-aside files of one author's series. A user deletes steps 100 and 200 with one
+        command: the result is the files of step 200. An empty marker, such as `DONE`, decides only if there
+        is nothing else.
+        """
+        ended_at = {record: self._ends[record.key].life.published_at for record in ended}
+        _, last_ended_at = max((not is_marker(record), ended_at[record]) for record in ended)
+        together = [record for record in ended if ended_at[record] >= last_ended_at - ENDED_TOGETHER]
+        last = max(together, key=lambda record: (not is_marker(record), position(record)))
+        # A record's partners are the files that it was saved with.
+        if last.life.partners:
+            save = self._context.placement.save_of(last).files
+            return [
+                record
+                for record in together
+                if record.name in save or any(name in save for name in partners_of(record))
+            ]
+        # Release 0.6.0 names no partners of new files, so compare the files' times.
+        return [record for record in together if _series_time(last) - _series_time(record) <= _SAVED_TOGETHER]
+
+    def _is_too_old(self, record: Record, now: float) -> bool:
+        """Return whether this copy was overwritten or deleted at least a week ago.
+
+        A deleted file is also too old once its own lifetime has passed. While the members disagree with our
+        clock, no copy is too old.
+        """
+        clock = self._context.clock
+        wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
+        change = self._ends.get(record.key) or self._versions.visible(record.key) or record
+        # If another trainer has expired the name, its record has the time of the change.
+        change = self._catalog.history_terms(change)
+        if change.withdrawn and 0 < record.expires_at <= wall:
+            return True  # Its lifetime (`seconds`) would have ended it by now.
+        return wall >= change.life.published_at / 1000 + WEEK
+
+    def _kinds_beyond_keep(self, copies: list[Record], displaced: set[Record]) -> set[str]:
+        """Return the kinds whose `keep:` is exceeded if undo copies count too."""
+        kinds = {rule.kind for rule in self._rules.settings.keep} & {record.kind for record in copies}
+        if not kinds:
+            return set()
+        held = dict.fromkeys((*self._versions.all_visible(), *self._versions.kept(), *copies))
+        staying = [record for record in held if record not in displaced]
+        return {kind for kind in kinds if self._keep.is_exceeded_by(kind, staying)}
+
+    def _largest_failed_download(self) -> int:
+        failed = self._context.transfer.progress.refused()
+        return max((record.size for _, record, _ in failed), default=0)
+
+    def _bytes(self) -> int:
+        return sum(record.size for record in self.copies())
+
+    def _is_disk_short(self, needed: int, releasable: int) -> bool:
+        """Return whether undo copies should be removed so that `needed` more bytes can be stored.
+
+        `releasable` is the total size of the undo copies. A filling disk reaches two limits:
+
+        - At the first (`disk_stops`), the node accepts only models. Undo copies are removed to avoid that,
+          unless the disk would be at this limit even without them.
+        - Below `floor_bytes` of free space, it accepts nothing. They are always removed to avoid that.
+        """
+        me = self._rules.myself()
+        limits = self._rules.settings.disk
+        if me.disk is None:
+            return False
+        with_next = _grown(me.disk, needed - self._freed)
+        if with_next.free < limits.floor_bytes:
+            return True  # Not even a model would arrive.
+        if disk_stops(me.disk_stopped, _grown(me.disk, -releasable - self._freed), limits):
+            return False  # Other kinds are refused anyway.
+        return disk_stops(me.disk_stopped, with_next, limits)
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due
+
+
+def _series_time(record: Record) -> int:
+    """Return the Unix milliseconds by which a file is ordered in its series: normally when it was saved."""
+    return position(record)[0]
+
+
+def _grown(disk: DiskUse, growth: int) -> DiskUse:
+    return DiskUse(disk.used + growth, disk.free - growth)

@@ -1,0 +1,158 @@
+"""Whether a version that this node holds has ended, and how.
+
+An *artifact* is one name of one kind and author, such as node A's `games.db`; "the name" below means the
+same. Each publication is a *version* of it, with a sequence number and a signed `Record`. Many versions can
+be states of one growing *file*. If A deletes that file and creates another, one name has had two files.
+
+An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was *retired*:
+removed from the cluster by a signed order against that node or its join token. The catalog records that only
+for the artifact's newest version. Older versions usually end together with it, but there are two exceptions:
+
+- We hold version 9 of a database, and version 4 as a *predecessor*: an older version that is kept because
+  later ones may lack some of its data. Version 4 can end alone, by age or by `withdraw --up-to 5`. That
+  command sets `life.since` in the newest record: the last sequence that was withdrawn or has expired.
+- An author has *offloaded* `model.pth`: it deleted the file, and relies on the cluster to keep it. If another
+  `model.pth` is published later and expires, the offloaded version can stay.
+
+An artifact expires by age, or because its author signs a record that says so, as for a rotated checkpoint.
+
+"Withdrawn" has three uses:
+
+- The command `withdraw` ends an artifact, or with `--up-to` only its older versions.
+- The flag `Record.withdrawn` is set in every record that ends a name, also in one that declares an expiry.
+- `Unlisted.WITHDRAWN` is the reason that is reported. A record that has the flag and declares an expiry is
+  reported as `Unlisted.EXPIRED` instead.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from ringgossip.content.catalog import Catalog, Unlisted
+from ringgossip.content.descent import descent, outlasts_expiry
+from ringgossip.content.extracts import extracted_from
+from ringgossip.content.record import Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.replicas.holdings.inventory import Versions
+
+SUPERSEDED: Final = "superseded"  # the one result of `EndedVersions.ended` that is not a value of `Unlisted`
+
+
+class EndedVersions:
+    """Read-only queries about the ends of versions."""
+
+    def __init__(
+        self, catalog: Catalog, flags: PersistedFlags, versions: Versions, caught_up: Callable[[], bool]
+    ) -> None:
+        """`caught_up` returns whether we have compared our catalog with a member's since the start."""
+        self._catalog = catalog
+        self._flags = flags
+        self._versions = versions
+        self._caught_up = caught_up
+
+    def ended(self, record: Record) -> str:
+        """Return one word that says how a copy has ended; empty if it has not.
+
+        This decides which copies `gc` considers, and which ones a node that shuts down may leave behind.
+
+        The word is a member of the string enum `Unlisted`, whose `NO` is the empty string; or `SUPERSEDED`
+        for a predecessor of a finished file, such as a model.
+
+        After `withdraw --up-to 5`, a database's predecessor 4 is "withdrawn" while version 9 is listed. The
+        result is the same if the name expired at version 5 and was then published again: `life.since` stores
+        only the sequence at which the name ended, and not why.
+        """
+        newest = self._catalog.get(record.key)
+        if newest is None:
+            return ""
+        if unlisted := self._catalog.unlisted(newest):
+            return unlisted
+        if newest is record or not self._versions.is_predecessor(record):
+            return ""
+        is_finished_file = not KINDS[record.kind].live
+        if is_finished_file and not record.life.offloaded:
+            return SUPERSEDED
+        return Unlisted.WITHDRAWN if record.sequence <= newest.life.since else ""
+
+    def is_given_up(self, record: Record) -> bool:
+        """Return whether a version has ended in a way that shows that its data is no longer wanted.
+
+        A withdrawal or an expiry shows that. A newer model does not, nor does the retirement of the author's
+        machine. `removal/guard.py` lets such a copy be evicted even if no other node has one, unless it is offloaded.
+        """
+        newest = self._catalog.get(record.key)
+        is_withdrawn = newest is not None and newest.withdrawn
+        return is_withdrawn or self.ended(record) not in (Unlisted.NO, Unlisted.RETIRED, SUPERSEDED)
+
+    def is_surely_expired(self, record: Record) -> bool:
+        """Return whether a copy has expired, and no newer version was published while this peer was down.
+
+        Each version restarts the lifetime. After a week offline, our newest record may have expired although
+        the author has published since. So the answer is False until we have compared catalogs with a member.
+        """
+        newest = self._catalog.get(record.key)
+        if newest is None or self.ended(record) is not Unlisted.EXPIRED:
+            return False
+        # If we are the author and ended the name ourselves, we cannot have missed a newer version.
+        is_own_end = newest.withdrawn and self._versions.is_ours(newest) and self._versions.is_ours(record)
+        return is_own_end or self._caught_up()
+
+    def is_outlived(self, record: Record) -> bool:
+        """Return whether an earlier file of this name is older than the artifact's lifetime.
+
+        A file is recreated every hour under one name, with a lifetime of a day. The name never expires,
+        because each version restarts the lifetime. So each earlier file expires separately. A JSON Lines
+        version ages from its own publication. Otherwise all versions of one file (an *epoch*) age together,
+        from the publication of the last of them that we hold.
+
+        An outlived version may be removed although its name is listed (`Cause.OUTLIVED`). This node neither
+        offers it to other nodes nor accepts an offer of it.
+        """
+        newest = self._catalog.get(record.key)
+        if newest is None or not newest.expires_at or not self._caught_up():
+            return False
+        last = record
+        if not record.is_jsonl:
+            # `is_separate`: the two versions are different files that had this name, not states of one file.
+            is_earlier_file = descent(record, newest).is_separate
+            # `outlasts_expiry`: the file was offloaded to be kept for good, so a later file's lifetime does
+            # not apply to it.
+            if not is_earlier_file or outlasts_expiry(record, newest):
+                return False
+            epoch = (
+                held for held in self._versions.held(record.key) if not descent(record, held).is_separate
+            )
+            last = max([record, *epoch], key=lambda held: held.sequence)
+        ends_at = newest.life._replace(published_at=last.life.published_at).expires_at
+        # 0 means never. `expired_until` is the present time, as far as other members confirm our clock.
+        return 0 < ends_at <= self._catalog.expired_until
+
+    def outlasts_its_name(self, record: Record) -> bool:
+        """Return whether a version was offloaded, and a later file of its name has expired or was renamed.
+
+        `ended` reports such a version as ended, with its name. But the cluster may have the only copies of
+        it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies only to a version
+        that is pinned, or has neither a lifetime nor a series of its own (`outlasts_expiry`).
+        """
+        newest = self._catalog.get(record.key)
+        if newest is None or not outlasts_expiry(record, newest):
+            return False
+        return self._catalog.is_renamed(newest) or self._catalog.unlisted(newest) is Unlisted.EXPIRED
+
+    def source_ended(self, extract: Record) -> Unlisted:
+        """Return how the version from which an extract was made has ended.
+
+        An *extract* is a small database with only the rows of a predecessor that the next version lacks.
+
+        The result is `Unlisted.NO` if the source is listed, unknown, or only renamed. It is also `NO` if
+        the extract or its source is pinned here, and for a record that is no extract.
+        """
+        source = extracted_from(extract)
+        newest = None if source is None else self._catalog.get(source.key)
+        if source is None or newest is None:
+            return Unlisted.NO
+        if any(map(self._flags.is_pinned, (extract.key, source.key))):
+            return Unlisted.NO
+        if source.sequence <= newest.life.since:
+            return Unlisted.WITHDRAWN
+        return Unlisted.NO if self._catalog.is_renamed(newest) else self._catalog.unlisted(newest)

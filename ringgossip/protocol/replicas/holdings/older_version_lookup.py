@@ -1,0 +1,355 @@
+"""List the older versions that the cluster still holds, get their signed records, and fetch one on request.
+
+A user wants to roll `model.pth` back from version 9 to 7. To download 7, we need its `Record`: the signed
+description with its `key` (the artifact), `sequence` (the version number) and `root` (the content's hash).
+But the catalog has only the record of 9. The replica map shows which members hold 7, but only by its *entry*:
+72 bytes of key hash, sequence and root.
+
+So this peer caches the records that its catalog replaces, and requests the others with `VersionsWanted`, or
+from the *bucket*, the cluster's optional object storage. A peer replies with an ordinary `Records` message,
+verified like any other. An older record never enters the catalog or a digest.
+
+This runs only for a caller (`versions`, `wait --version`, `rollback`), so an idle peer pays only for the
+bounded cache. It keeps no files: `history/undo_copies.py` and `history/trash.py` do.
+"""
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ringgossip._base.bounded import put_newest
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.catalog import Unlisted
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
+from ringgossip.protocol.bucket.contents import BUCKET, Contents
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import (
+    LINK,
+    NEVER,
+    BucketVersionsNeeded,
+    OlderVersionKnown,
+    Out,
+    Send,
+    WantChanged,
+)
+from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
+from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
+
+MAX_CACHED = 20_000  # records, about 1 kB each
+# This many of an artifact's most recently replaced records stay cached even with no known holder, because a
+# peer may still be downloading one.
+_RECENT = 4
+_TIMEOUTS = (1.0, 2.0, 4.0, 8.0)  # reply timeout in seconds for each successive round of a query
+_FANOUT = 2  # peers per round and missing record
+# Seconds after the last `fetch` call until the request expires and the newest version is downloaded again.
+_FETCH_LAPSES = 3.0
+
+
+@dataclass(slots=True)
+class _Query:
+    """The search for the missing records of one artifact."""
+
+    rounds: int = 0
+    retry_at: float = NEVER
+    queried: dict[PeerId, None] = field(default_factory=dict)
+
+
+class _Fetch(NamedTuple):
+    """A caller's request for one version, which lapses at `until`."""
+
+    record: Record
+    until: float
+
+
+class OlderVersionLookup:
+    """The state machine that lists, looks up and fetches older versions."""
+
+    def __init__(self, context: Context, bucket: Contents) -> None:
+        self._bucket = bucket
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._dialing = context.dialing
+        self._unsent = context.unsent
+        self._rules = context.rules
+        self._versions = context.versions
+        self._replica_map = context.replica_map
+        self._transfer = context.transfer
+        # Records of older versions per artifact, with the least recently changed artifact first.
+        self._cache: dict[ArtifactKey, list[Record]] = {}
+        self._cached = 0  # the number of records in `_cache`
+        # Sequence of the last withdrawal that we saw per artifact. Authors on older releases do not include
+        # it in their later records.
+        self._ended_at: dict[ArtifactKey, int] = {}
+        self._queries: dict[ArtifactKey, _Query] = {}
+        self._fetches: dict[ArtifactKey, _Fetch] = {}
+        self._due = NEVER
+
+    # --- what is available ------------------------------------------------------------------------
+
+    def available(self, key: ArtifactKey, *, across_ends: bool = False) -> list[tuple[Record, list[PeerId]]]:
+        """Return the known versions that can be downloaded, newest first, each with its living holders.
+
+        The holders may include this peer and `BUCKET`. Versions from before the name was last withdrawn or
+        expired are included only with `across_ends`: a user may request them, but they must never be chosen
+        automatically in place of a newer version.
+        """
+        newest = self._catalog.get(key)
+        ended_at = 0 if newest is None else self.ended_at(newest)
+        found = []
+        held = self._versions.held(key)
+        holders = self._holders(key)
+        for entry, record in self.known(key).items():
+            peers = [*holders.get(entry, ()), *([self._membership.me] if record in held else ())]
+            peers += [BUCKET] if self._bucket.serves(record) and record.sequence > ended_at else []
+            if peers and (across_ends or record.sequence > ended_at):
+                found.append((record, peers))
+        return sorted(found, key=lambda version: -version[0].sequence)
+
+    def is_outnumbered(self, record: Record) -> bool:
+        """Return whether the cluster holds N distinct later versions, for the artifact's `versions: N`."""
+        key = record.key
+        newest = self._catalog.get(key) or record
+        entries = [entry for entry, peers in self._holders(key).items() if peers]
+        entries += map(entry_of, (*self._versions.held(key), *self._bucket.records(key)))
+        later = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
+        return len(later) >= max(1, newest.life.versions)
+
+    def sequences(self, key: ArtifactKey) -> range:
+        """Return the sequences that users can fetch: those since the artifact's last withdrawal or expiry.
+
+        Renaming the file does not discard its history. Nor does deleting it from a mirror (a shared folder
+        whose deletions are replicated), even if it is saved again: `life.history_from` then gives the start.
+        """
+        newest = self._catalog.get(key)
+        if newest is None or not self._catalog.has_history(newest):
+            return range(0)
+        return range(newest.life.history_from or self.ended_at(newest) + 1, newest.sequence + 1)
+
+    def ended_at(self, newest: Record) -> int:
+        """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
+        return max(newest.life.since, self._ended_at.get(newest.key, 0))
+
+    def known(self, key: ArtifactKey) -> dict[bytes, Record]:
+        """Return the verified records of an artifact's history, by entry."""
+        sequences = self.sequences(key)
+        newest = self._catalog.get(key)
+        if newest is None:
+            return {}
+        older = [
+            record
+            for record in (*self._cache.get(key, ()), *self._versions.held(key), *self._bucket.records(key))
+            # An older version's own lifetime does not count: the newest record decides on expiry.
+            if not record.withdrawn and self._catalog.unlisted(record) in (Unlisted.NO, Unlisted.EXPIRED)
+            if record.sequence < newest.sequence
+        ]
+        return {
+            entry_of(record): record
+            for record in (*older, newest)
+            if record.sequence in sequences and not record.withdrawn
+        }
+
+    def _holders(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
+        """Return the other living members that hold each version, by entry."""
+        alive = self._membership.alive()
+        me = self._membership.me
+        return {
+            entry: [peer for peer in peers if peer != me and peer in alive]
+            for entry, peers in self._replica_map.versions_of(key.hash).items()
+        }
+
+    def _missing(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
+        """Return the older versions that living members hold and whose records we lack, newest first."""
+        older = self.sequences(key)[:-1]
+        known = self.known(key)
+        missing = [
+            (entry, peers)
+            for entry, peers in self._holders(key).items()
+            if peers and entry not in known and version_of(entry)[0] in older
+        ]
+        return dict(sorted(missing, reverse=True)[:MAX_VERSIONS_WANTED])
+
+    # --- the cache --------------------------------------------------------------------------------
+
+    def replaced(self, before: Record, record: Record) -> None:
+        """Cache the record `before`, which the catalog has just replaced with `record`.
+
+        Drop the artifact's cached records instead if `record` withdraws the name and keeps no history, or if
+        `before` had withdrawn the name. A withdrawal that only reports a rename drops nothing.
+        """
+        if before.withdrawn:
+            self._ended_at.pop(record.key, None)
+            omits_withdrawal = record.life.since < before.sequence  # Its author runs an older release.
+            if omits_withdrawal and not before.life.renamed:
+                put_newest(self._ended_at, record.key, before.sequence, MAX_CACHED)
+        discards_history = record.withdrawn and not (
+            record.life.renamed or record.life.undoable or record.life.history_from
+        )
+        if discards_history or (before.withdrawn and not before.life.renamed):
+            self._cached -= len(self._cache.pop(record.key, ()))
+        elif not before.withdrawn:
+            self._remember(before)
+
+    def _remember(self, record: Record) -> None:
+        """Add a record to the cache, and trim the cache.
+
+        An artifact keeps its `_RECENT` latest additions, and those that a peer holds. Beyond `MAX_CACHED`,
+        the least recently changed artifact loses all its records.
+        """
+        before = self._cache.pop(record.key, [])
+        records = [*(cached for cached in before if cached != record), record]
+        held = self._replica_map.versions_of(record.key.hash) if len(records) > _RECENT else {}
+        records = [older for older in records[:-_RECENT] if entry_of(older) in held] + records[-_RECENT:]
+        self._cache[record.key] = records
+        self._cached += len(records) - len(before)
+        while self._cached > MAX_CACHED:
+            self._cached -= len(self._cache.pop(next(iter(self._cache))))
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def request(self, key: ArtifactKey, now: float) -> Out:
+        """Query peers for the records that `available` lacks; `OlderVersionKnown` follows for each."""
+        stored: Out = [BucketVersionsNeeded(key)] if self._bucket.is_source_of(key) else []
+        return stored + ([] if key in self._queries else self._query(key, _Query(), now))
+
+    def is_pending(self, key: ArtifactKey, sequence: int | None = None) -> bool:
+        """Return whether a running query may still add version `sequence` (None: any) to `available`."""
+        if key.hash in self._bucket.describing:
+            return True  # We are waiting for the list of the artifact's versions in the bucket.
+        if key not in self._queries:
+            return False
+        return sequence is None or any(version_of(entry)[0] == sequence for entry in self._missing(key))
+
+    def _query(self, key: ArtifactKey, query: _Query, now: float) -> Out:
+        """Start the next round, or end the query if nothing is missing or no peer is left."""
+        self._queries.pop(key, None)
+        missing = self._missing(key) if query.rounds < len(_TIMEOUTS) else {}
+        wanted: dict[PeerId, list[bytes]] = {}
+        for entry, holders in missing.items():
+            for peer in self._peers_to_query(holders, query)[:_FANOUT]:
+                wanted.setdefault(peer, []).append(entry)
+        if not wanted:
+            return []
+        query.queried.update(dict.fromkeys(wanted))
+        query.retry_at = now + _TIMEOUTS[query.rounds]
+        query.rounds += 1
+        self._queries[key] = query
+        self._due = min(self._due, query.retry_at)
+        out: Out = []
+        for peer, entries in wanted.items():
+            out += self._unsent.say(peer, VersionsWanted(b"".join(entries)))
+        return out
+
+    def _peers_to_query(self, holders: list[PeerId], query: _Query) -> list[PeerId]:
+        """Return who may know a version's record: its linked holders, its other holders, other neighbours."""
+        holders = sorted(holders, key=lambda peer: not self._dialing.linked(peer))
+        fresh = [
+            peer for peer in dict.fromkeys((*holders, *self._dialing.peers())) if peer not in query.queried
+        ]
+        # Once all peers were queried, retry only holders: their reply may have been lost with a link,
+        # whereas silence from another peer means that it lacks the record.
+        return fresh or holders
+
+    def answer(self, message: VersionsWanted, sender: PeerId) -> Out:
+        """Reply with those of the requested records that we know."""
+        known: dict[bytes, dict[bytes, Record]] = {}
+        found: dict[bytes, bytes] = {}
+        for entry in entries_of(message.entries):
+            key_hash = key_hash_of(entry)
+            if key_hash not in known:
+                newest = self._catalog.with_key_hash(key_hash)
+                known[key_hash] = {} if newest is None else self.known(newest.key)
+            if (record := known[key_hash].get(entry)) is not None:
+                found[entry] = record.packed
+        return [Send(sender, Records(tuple(found.values())), LINK)] if found else []
+
+    def awaits(self, record: Record) -> bool:
+        """Return whether a record that is older than the catalog's is worth verifying."""
+        return record.key in self._queries and bool(self._replica_map.holders(record))
+
+    def verified(self, record: Record) -> Out:
+        """Cache an older record whose signature was verified, and report it, if a query waits for it."""
+        if not self.awaits(record) or entry_of(record) in self.known(record.key):
+            return []
+        self._remember(record)
+        if not self._missing(record.key):
+            del self._queries[record.key]
+        return [OlderVersionKnown(record)]
+
+    # --- fetching ---------------------------------------------------------------------------------
+
+    def fetch(self, record: Record, now: float, lease: bool = True) -> Out:
+        """Download exactly this version. The caller repeats this until the version is here.
+
+        The request lapses after `_FETCH_LAPSES`. With `lease`, an older version is kept for ten minutes,
+        instead of being dropped on arrival.
+
+        An artifact has one download at a time, and this one displaces that of the newest version. There is
+        one exception. A user requests version 3 of `model.pth` while we hold none, and 5 is downloading. If 3
+        came first, it would be stored as `model.pth`, and lose that path moments later. So 5 comes first.
+        """
+        key = record.key
+        newest = self._catalog.get(key)
+        if lease and (record != newest or self._catalog.is_unlisted(key)):
+            self._versions.lease(record, now)
+        if newest is None or record in self._versions.held(key):
+            return []
+        if key in self._fetches and self._fetches[key].record != record:
+            return []  # another caller's version comes first
+        out: Out = []
+        visible = self._versions.visible(key)
+        would_be_our_newest = visible is None or visible.sequence < record.sequence
+        if record != newest and would_be_our_newest:
+            if key not in self._fetches and self._rules.wanting(newest):
+                out += self._transfer.want(newest, now)
+            coming = self._transfer.under_way(key)
+            if coming is not None and coming.sequence > record.sequence:
+                return out
+        if self._transfer.wanted(key) not in (None, record):
+            out += self._transfer.unwant(key, now)
+        self._fetches[key] = _Fetch(record, now + _FETCH_LAPSES)
+        self._due = min(self._due, now + _FETCH_LAPSES)
+        return out + self._transfer.want(record, now)
+
+    def is_fetching(self, record: Record) -> bool:
+        """Return whether a caller waits for exactly this version."""
+        fetch = self._fetches.get(record.key)
+        return fetch is not None and fetch.record == record
+
+    def arrived(self, record: Record, now: float) -> None:
+        """Handle a completed version: if it was fetched, free the artifact's download slot."""
+        fetch = self._fetches.get(record.key)
+        if fetch is not None and fetch.record == record:
+            self._fetches[record.key] = _Fetch(record, until=now)
+            self._due = now
+
+    def offer_rollback(self, record: Record, sources: list[PeerId]) -> Out:
+        """Offer our rollback to the peers that hold its content, even if their roles would not take it."""
+        out: Out = []
+        for peer in sources:
+            if peer in self._membership.alive():
+                out += self._unsent.say(peer, News((record.packed,)))
+                out += self._unsent.say(
+                    peer, Offer(entry_of(record), PRIORITIES.index("high"), asked=True, rate=0)
+                )
+        return out
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Retry due queries. After the fetch of an older version, resume downloading the newest."""
+        out: Out = []
+        for key, query in list(self._queries.items()):
+            if now >= query.retry_at:
+                out += self._query(key, query, now)
+        for key in [key for key, (_, until) in self._fetches.items() if now >= until]:
+            del self._fetches[key]
+            newest = self._catalog.get(key)
+            if newest is not None and self._rules.wanting(newest):
+                out.append(WantChanged(newest, wanted=True))
+        retries = (query.retry_at for query in self._queries.values())
+        self._due = min((*retries, *(until for _, until in self._fetches.values())), default=NEVER)
+        return out
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due

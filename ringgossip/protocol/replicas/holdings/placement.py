@@ -1,0 +1,660 @@
+"""Find the copies of a version, compute how many are wanted, and choose peers to offer another one to.
+
+A trainer publishes `step-100` under `copies: 2`. The placement rules select its *chosen* holders
+(`Rules.pullers`), which download it unasked. If copies are still missing, *repair* sends other peers an
+*offer*: an invitation to download it. This module supplies the counts and the peers; `required_copies.py` decides
+whether the copies are enough.
+
+Not all copies are equal:
+
+- Copies are counted by failure domain (`Candidate.place`), so nodes that share a disk count once. The
+  *bucket*, the cluster's optional object storage, counts as one more.
+- A node is either ephemeral, like a spot instance, or *lasting*.
+- A *zone* is a group of nodes that may fail together. One copy should be outside the author's.
+- A later version usually counts as a copy of an earlier one, but not if it may lack data, as when a user has
+  deleted rows (*games*) from a database.
+
+A `Record` describes one version: `key` names the artifact, `origin` is its author, `sequence` the version
+number, and `root` the hash of the content. Messages name a version by its *entry*: 72 bytes of key hash,
+sequence and root. An artifact's *visible* version is the newest complete one on this node.
+"""
+
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import chain, filterfalse
+from typing import Final, NamedTuple
+
+from ringgossip._base.bounded import put_newest
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.descent import Descent, descent
+from ringgossip.content.extracts import extract_name, extract_name_for
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import Members, members_of
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.contents import BUCKET, Contents
+from ringgossip.protocol.bucket.key_holders import KeyHolders
+from ringgossip.protocol.catalog.rollback import source_of
+from ringgossip.protocol.core import NEVER, Draw, Out
+from ringgossip.protocol.links.connections import Dialing, Unsent
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.wanting import Incumbents, is_spot, selects
+from ringgossip.protocol.policy.weights import push_weight, sample
+from ringgossip.protocol.replicas.holdings.inventory import Versions
+from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, entry_of, key_hash_of, version_of
+from ringgossip.protocol.replicas.holdings.required_copies import (
+    Copy,
+    Holder,
+    Purpose,
+    are_enough,
+    useful_domains,
+)
+from ringgossip.wire.messages import News, Offer
+
+_MAX_DECLINED: Final = 10_000
+
+
+class StandIn(NamedTuple):
+    """Another node's copy that lets us remove ours, once that node has pledged (promised) to keep it."""
+
+    entry: bytes
+    is_exact: bool  # A higher sequence alone will not do.
+    records: tuple[bytes, ...] = ()  # our packed record, if the holder may pledge a version that continues it
+    is_known: bool = True  # False: we lack the record of the holder's version, and cannot judge it.
+
+
+class Placement:
+    """This peer's view of all copies, its own and those of other peers."""
+
+    def __init__(
+        self,
+        *,
+        name: str,
+        catalog: Catalog,
+        membership: Membership,
+        dialing: Dialing,
+        unsent: Unsent,
+        rules: Rules,
+        versions: Versions,
+        replica_map: ReplicaMap,
+        rng: Draw,
+        older: Callable[[ArtifactKey], Iterable[Record]],
+    ) -> None:
+        """`older` returns the known records of an artifact's history."""
+        self._name = name
+        self._catalog = catalog
+        self._membership = membership
+        self._dialing = dialing
+        self._unsent = unsent
+        self._rules = rules
+        self._versions = versions
+        self._replica_map = replica_map
+        self._rng = rng
+        self._older = older
+        self._me = membership.me
+        # The bucket counts as one lasting copy.
+        self.bucket = Contents(self._catalog, KeyHolders(self._membership, self._rules))
+        self._declined: dict[tuple[ArtifactKey, PeerId], None] = {}  # offers for which a peer had no room
+        self._last_save = Members(files={}, missing={})  # the cache of `save_of`
+        # Whether we are handing our data over before a shutdown. An ephemeral holder then beats none.
+        self.draining = False
+        # The versions for which that drain finds too few members -> whether that exact version is needed.
+        self.unsecured: dict[Record, bool] = {}
+        # Artifacts whose newest version no live member holds (see `survivors`), each with its fallback
+        # version, or None if the artifact is lost.
+        self.fallbacks: dict[ArtifactKey, Record | None] = {}
+
+    # --- holders ----------------------------------------------------------------------------------
+
+    def current(self, newest: Record) -> Record | None:
+        """Return the current version: `newest` or its fallback; None if the artifact is lost."""
+        return self.fallbacks.get(newest.key, newest)
+
+    def is_lost(self, key: ArtifactKey) -> bool:
+        """Return whether no version of an artifact can be downloaded any more.
+
+        It is not lost if its author is running, but is refused for its old release: an upgrade restores it.
+        """
+        has_no_version = self.fallbacks.get(key, key) is None  # The default only has to differ from None.
+        return has_no_version and not self._membership.is_running_refused(key.origin)
+
+    def is_of_last_whole_save(self, record: Record) -> bool:
+        """Return whether readers need this older copy, because a file of the next save was lost.
+
+        A *save* is the files that a program wrote together. A trainer overwrites `model` and `optimizer`, and
+        vanishes when only `model` was sent. Only the previous `model` then fits the surviving `optimizer`.
+        """
+        kind_and_author = record.key[:2]
+        lost = (key.name for key in self.fallbacks if key[:2] == kind_and_author and key != record.key)
+        if (first := next(lost, None)) is None or (later := self._in_next_save(record)) is None:
+            return False
+        save = self.save_of(later)
+        return any(name in save.files or name in save.missing for name in chain([first], lost))
+
+    def maybe_of_last_whole_save(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield the older versions that readers may need, because the next save may have lost a file.
+
+        That is so if another file of that save has no known living holder, and is not in the bucket. Unlike
+        `is_of_last_whole_save`, this errs toward yes: just after our start, no holder has reported yet.
+        """
+        unheld: dict[Record, list[str]] = {}  # for each file of a save, those of its files without a holder
+        for record in records:
+            if (later := self._in_next_save(record)) is None:
+                continue
+            if later not in unheld:
+                save = self.save_of(later)
+                keys = (record.key._replace(name=name) for name in (*save.files, *save.missing))
+                listed = filterfalse(self._catalog.unlisted, filter(None, map(self._catalog.get, keys)))
+                names = [
+                    file.name
+                    for file in listed
+                    if not (self.living(self.holders(file)) or self.bucket.serves(file))
+                ]
+                unheld |= dict.fromkeys(save.files.values(), names)
+            if any(name != record.name for name in unheld[later]):
+                yield record
+
+    def _in_next_save(self, record: Record) -> Record | None:
+        """Return the visible version that replaced `record`, if `record` was saved along with other files."""
+        visible = self._versions.visible(record.key)
+        return visible if visible != record and record.life.partners else None
+
+    def save_of(self, record: Record) -> Members:
+        """Return the members of a version's save, among the records that this peer knows."""
+        # Callers go through the files of a save in turn, which would take quadratic time without this cache.
+        if self._last_save.missing or self._last_save.files.get(record.name) != record:
+            self._last_save = members_of(record, lambda name: self._older(record.key._replace(name=name)))
+        return self._last_save
+
+    def living(self, peers: Iterable[PeerId]) -> list[PeerId]:
+        """Return those of these peers that are alive or only suspected."""
+        alive = self._membership.alive()
+        return [peer for peer in peers if peer in alive]
+
+    def staying(self, peers: Iterable[PeerId]) -> list[Candidate]:
+        """Return those of these peers that we may rely on: alive, not leaving, and on another disk."""
+        mine = self._rules.myself().place
+        candidates = filter(None, map(self._rules.candidate, self.living(peers)))
+        return [member for member in candidates if not member.leaving and member.place != mine]
+
+    def stand_ins(self, record: Record, is_exact: bool) -> dict[PeerId, StandIn]:
+        """Return the staying members whose copies could stand in for ours, each with the pledge to request.
+
+        With `is_exact`, they need this very version, or an extract of its deleted rows, and its author does
+        not count. Otherwise a later version will do, unless it is known to lack some of our games.
+        """
+        ours = StandIn(entry_of(record), is_exact)
+        if is_exact:
+            # The author removes its own copy of an older version as soon as it may.
+            holders = self.staying([*self._replica_map.holders(record), *self.extractors(record)])
+            return {holder.peer: ours for holder in holders if holder.name != record.origin}
+        if not KINDS[record.kind].has_games:
+            return {holder.peer: ours for holder in self.staying(self._replica_map.confirmed(record))}
+        return self._stand_ins_for_games(record)
+
+    def extractors(self, record: Record) -> list[PeerId]:
+        """Return the peers that have reduced this version of a database to an extract.
+
+        An *extract* has only the rows that the peer's later versions lack, so the peer still has every row.
+        """
+        extracts = self._catalog.rivals(record.kind, extract_name(record)) if record.kind == "games" else ()
+        listed = (extract for extract in extracts if not self._catalog.unlisted(extract))
+        return [extract.signer for extract in listed if self._replica_map.has_copy(extract.signer, extract)]
+
+    def own_extract(self, entry: bytes) -> Record | None:
+        """Return our extract of the version that an entry names, if we also hold a later version."""
+        later = self.held_version(entry)
+        if later is None:
+            return None
+        key = ArtifactKey(later.kind, self._name, extract_name_for(later.key, *version_of(entry)))
+        extract = self._versions.visible(key)
+        if extract is None or self._catalog.is_unlisted(key):
+            return None
+        # An extract from our previous data folder complements the versions that were there, not those here.
+        return extract if self._versions.is_ours(extract) else None
+
+    def _stand_ins_for_games(self, record: Record) -> dict[PeerId, StandIn]:
+        """Return `stand_ins` for a file of games, whose later versions may lack some of its rows.
+
+        We hold version 5, and a peer holds 8. If the record of 8 shows that it has all games of 5, we request
+        a pledge of 8. If we lack that record, we send the record of 5, and the peer compares the two itself.
+        """
+        known = (record, self._catalog.get(record.key) or record, *self._older(record.key))
+        same_or_newer = (later for later in known if later.sequence >= record.sequence)
+        continuing = {later.root for later in same_or_newer if descent(record, later) is Descent.CONTINUES}
+        sure: dict[PeerId, StandIn] = {}
+        unsure: dict[PeerId, StandIn] = {}
+        for entry, peers in sorted(self._replica_map.versions_of(record.key.hash).items()):
+            sequence, root = version_of(entry)
+            holders = [holder.peer for holder in self.staying(peers)]
+            if root in continuing:
+                sure |= dict.fromkeys(holders, StandIn(entry, is_exact=True, records=(record.packed,)))
+            elif sequence > record.sequence and entry not in map(entry_of, known):
+                unsure |= dict.fromkeys(
+                    holders,
+                    StandIn(entry_of(record), is_exact=True, records=(record.packed,), is_known=False),
+                )
+        return unsure | sure
+
+    def incumbents(self, record: Record) -> Incumbents:
+        """Return (node, its highest sequence) for each holder of any version of the artifact, us included."""
+        held = self._replica_map.latest_held(record.key.hash)
+        if ours := self.held_sequence(record.key):
+            held[self._me] = ours
+        return tuple(held.items())
+
+    def keys_of(self, peer: PeerId) -> list[bytes]:
+        """Return the key hashes of the artifacts that a member has published or holds."""
+        certificate = self._catalog.certificate(peer)
+        authored = () if certificate is None else self._catalog.authored(certificate.name)
+        return [*authored, *map(key_hash_of, self._replica_map.held_by(peer))]
+
+    def is_unplaced(self, newest: Record) -> bool:
+        """Return whether we lack a listed version that has fewer replicas than `copies`, and is not lost."""
+        current = self.current(newest)
+        if current is None or self.held_sequence(newest.key) >= current.sequence:
+            return False
+        if self._catalog.unlisted(newest):
+            return False
+        holders = self.staying(peer for peer in self._replica_map.confirmed(current) if peer != newest.signer)
+        return len({holder.place for holder in holders}) < self._rules.settings.copies_of(newest.kind)
+
+    def held_sequence(self, key: ArtifactKey) -> int:
+        """Return the sequence of the newest version held here; 0 if there is none."""
+        held = self._versions.visible(key)
+        return 0 if held is None else held.sequence
+
+    def held_version(self, entry: bytes) -> Record | None:
+        """Return our own visible copy of the version that an entry names, or of a later one."""
+        record = self._catalog.with_key_hash(key_hash_of(entry))
+        held = None if record is None else self._versions.visible(record.key)
+        return held if held is not None and held.sequence >= version_of(entry)[0] else None
+
+    def is_irreplaceable(self, record: Record) -> bool:
+        """Return whether the later versions of an artifact may lack data that this one has."""
+        newest = self._catalog.get(record.key)
+        if newest is None or newest is record or newest.sequence < record.sequence:
+            return False
+        return descent(record, newest).may_lack_data
+
+    def confirmed(self, record: Record) -> list[PeerId]:
+        """Return the other peers that hold this version, or a later one that has its data."""
+        exact = self.is_irreplaceable(record)
+        return self._replica_map.holders(record) if exact else self._replica_map.confirmed(record)
+
+    def in_bucket(self, record: Record) -> Holder:
+        """Return the evidence that the bucket has this version, or a later one that has its data."""
+        return self.bucket.evidence(record, is_exact=self.is_irreplaceable(record))
+
+    def holders(self, record: Record) -> list[PeerId]:
+        """Like `confirmed`, including this peer."""
+        holders = [peer for peer in self.confirmed(record) if peer != self._me]
+        return [*holders, self._me] if self.held_sequence(record.key) >= record.sequence else holders
+
+    def rollback_sources(self, record: Record) -> list[PeerId]:
+        """Return the peers that can serve a *rollback*, which republishes content that they still hold."""
+        source = source_of(record)
+        reader = None if source is None else self._rules.reader(record.signer)
+        if source is None or (reader is not None and not reader.may_read(*source)):
+            return []  # Holders reuse their content only if the rollback's signer is allowed to read it.
+        return self._replica_map.rollback_sources(record)
+
+    def sources(self, record: Record) -> list[PeerId]:
+        """Return the other peers that may serve this exact version: its known holders and its origin."""
+        known = self._replica_map.holders(record)
+        known += [peer for peer in self.rollback_sources(record) if peer not in known]
+        origin = self._membership.peer_named(record.origin)
+        if origin is not None and origin not in known:
+            known.append(origin)
+        return [peer for peer in known if peer != self._me]
+
+    # --- counting copies --------------------------------------------------------------------------
+
+    def on_nodes(self, record: Record, holders: Iterable[Candidate], *, as_ours: bool = False) -> list[Copy]:
+        """Describe the copies that these members have of a version; `as_ours`, as if we were its author."""
+        origin = self._rules.myself() if as_ours else self._origin(record)
+        return [Copy(holder.place, _as_holder(holder, origin, record)) for holder in holders]
+
+    def with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
+        """Like `on_nodes`, with the bucket's copy."""
+        return [*self.on_nodes(record, holders), Copy(BUCKET, self.in_bucket(record))]
+
+    def _places(self, record: Record) -> set[Hashable]:
+        """Return the other failure domains whose copies count for repair."""
+        alive = self._membership.alive()
+        # Count a recently lost peer too: it usually comes back.
+        peers = (
+            peer
+            for peer in self._replica_map.confirmed(record)
+            if peer in alive or self._rules.is_remembered(peer)
+        )
+        copies = self.on_nodes(record, filter(None, map(self._rules.candidate, peers)))
+        if self.bucket.has(record):
+            copies.append(Copy(BUCKET, Holder.BUCKET_LISTED))
+        return useful_domains(Purpose.REPAIR, copies) - {self._rules.myself().place}
+
+    def _origin(self, record: Record) -> Candidate | None:
+        home = self._membership.peer_named(record.origin)
+        return None if home is None else self._rules.candidate(home)
+
+    def copies(self, record: Record) -> int:
+        """Return the number of other failure domains that hold this or a later version."""
+        return len(self._places(record))
+
+    def awaited_copies(self, record: Record) -> int:
+        """Return the number of awaited holders that `copies` leaves out.
+
+        An *awaited* holder is offline but expected back, as in a reboot, so its copy is not replaced yet.
+        `copies` counts it only during a grace period (`is_remembered`).
+        """
+        return sum(not self._rules.is_remembered(peer) for peer in self._rules.awaited(record))
+
+    def is_lasting(self, peer: PeerId) -> bool:
+        """Return whether a member is known and not ephemeral."""
+        candidate = self._rules.candidate(peer)
+        return candidate is not None and not candidate.ephemeral
+
+    def is_safe(self, record: Record, purpose: Purpose = Purpose.EXPIRY) -> bool:
+        """Return whether the announced copies of a version are enough for it to replace something else.
+
+        An author must not expire `step-100` while `step-200` could still be lost with its machine. `purpose`
+        selects the row of `copies.NEEDS` that says how many copies are enough.
+        """
+        holders = self.staying(self.confirmed(record))
+        holds_replica = record.origin != self._name and self.held_sequence(record.key) >= record.sequence
+        if holds_replica and not self._rules.is_leaving:
+            holders.append(self._rules.myself())
+        return are_enough(purpose, self.with_bucket(record, holders))
+
+    def wanted(self, record: Record) -> int:
+        """Return the target number of copies in other failure domains."""
+        copies = self._rules.settings.copies_of(record.kind)
+        if record.origin == self._name:
+            copies = max(copies, self._rules.plan(record.kind).copies)
+        else:
+            copies = max(0, copies - 1)  # Our own copy counts toward the target.
+        if not self.skips_spots(record):
+            return copies
+        # Copies that only ephemeral nodes could hold are not missing. The census counts the possible holders.
+        census = self._rules.census_of(record)
+        return census.without_spots(copies, (self._name, record.origin))
+
+    def skips_spots(self, record: Record) -> bool:
+        """Return whether this is a file that keeps changing, such as a database, and a lasting node holds it.
+
+        Repair then skips the *spots*: the ephemeral nodes that would hold such a file only as a backup.
+        """
+        if not KINDS[record.kind].live:
+            return False
+        return any(map(self.is_lasting, self.living(self.holders(self.current(record) or record))))
+
+    def is_spared(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a chosen holder need not get a copy: it is a spot without one, and `skips_spots`."""
+        if not self._is_spot(peer, record.kind) or not self.skips_spots(record):
+            return False
+        return peer not in self.holders(self.current(record) or record)
+
+    def attainable(self, record: Record) -> int:
+        """Return how many of the wanted copies are possible with the members that are alive now."""
+        places = self._places(record)
+        places.update(receiver.place for receiver in self.receivers(record))
+        if self.bucket.takes(record.kind) or self.bucket.serves(record):
+            places.add(BUCKET)
+        return min(self.wanted(record), len(places))
+
+    def knows_others(self) -> bool:
+        """Return whether any other member is known, alive or not."""
+        return len(self._membership.members()) > 1
+
+    def max_copies(self, kind: str) -> int:
+        """Return how many other failure domains could hold a copy if all lasting members were alive."""
+        me, places = self._rules.myself(), dict[object, None]()
+        for member in self._membership.members():
+            candidate = None if member.peer == self._me else self._rules.candidate(member.peer)
+            gone = not member.is_live
+            if candidate is None or (gone and (candidate.ephemeral or self._catalog.retired(member.name))):
+                continue
+            if candidate.reader is not None and not candidate.reader.may_read_kind(kind):
+                continue
+            verdict = may_push(me, candidate, kind)
+            # A peer with a full disk counts, so its missing copy is reported. One barred by a rule does not.
+            if verdict or (isinstance(verdict, No) and verdict.code == "disk"):
+                places[candidate.place] = None
+        return len(places) + self.bucket.takes(kind)
+
+    def is_last_outside(self, record: Record, holders: Iterable[PeerId]) -> bool:
+        """Return whether ours is the only lasting copy outside the author's zone, given the other holders."""
+        me = self._rules.myself()
+        if not me.zone or me.ephemeral or not self._rules.settings.copies_of(record.kind):
+            return False
+        others = [member for member in map(self._rules.candidate, holders) if member is not None]
+        zone = self._home_zone(record, others)
+        return me.is_outside(zone) and not any(
+            member.is_outside(zone) and not member.ephemeral for member in others
+        )
+
+    def _home_zone(self, record: Record, others: Iterable[Candidate]) -> str:
+        """Return the author's zone, given the other holders."""
+        if (origin := self._origin(record)) is not None:
+            return origin.zone
+        # The author is long gone, and its zone forgotten. Assume the zone that all other holders are in.
+        zones = {member.zone for member in others if member.zone and not member.ephemeral}
+        return zones.pop() if len(zones) == 1 else ""
+
+    def successors(self, record: Record) -> list[PeerId]:
+        """Return the lasting nodes that could take over our copy if it is the last outside the author's zone.
+
+        The chosen holders come first.
+        """
+        me, copies = self._rules.myself(), self._rules.settings.copies_of(record.kind)
+        if not me.zone or not copies or self._catalog.is_unlisted(record.key):
+            return []
+        others = self.staying(self.confirmed(record))
+        zone = self._home_zone(record, others)
+        outside = (member for member in others if member.is_outside(zone))
+        # Another copy will do if it is as durable as ours: any if we are ephemeral, else a lasting one.
+        is_covered = any(me.ephemeral or not member.ephemeral for member in outside)
+        if not me.is_outside(zone) or is_covered:
+            return []
+        lasting = self.staying(member.peer for member in self.receivers(record) if not member.ephemeral)
+        chosen = self._rules.pullers(record)
+        return sorted(
+            (member.peer for member in lasting if member.is_outside(zone)),
+            key=lambda peer: peer not in chosen,
+        )
+
+    def is_responsible_for(self, record: Record) -> bool:
+        """Return whether this peer is responsible for repairing this version's copy count.
+
+        The author is, while it is alive and has the version. Otherwise the living holder with the lowest peer
+        id is. Only the current version of a listed artifact is repaired.
+        """
+        newest = self._catalog.get(record.key)
+        if newest is None or self._versions.visible(record.key) != record or self.current(newest) != record:
+            return False
+        if self._catalog.unlisted(newest):
+            return False
+        if record.origin == self._name:
+            return True
+        alive = self._membership.alive()
+        origin = self._membership.peer_named(record.origin)
+        if record == newest and origin is not None and origin in alive and self._may_hold(origin, record):
+            return False
+        others = [peer for peer in self._replica_map.confirmed(record) if peer in alive and peer != self._me]
+        return all(self._me < peer for peer in others)
+
+    def _may_hold(self, origin: PeerId, record: Record) -> bool:
+        """Return whether an author may still have its version: it says so, or we have no link to know."""
+        return not self._dialing.linked(origin) or self._replica_map.has_copy(origin, record)
+
+    # --- offers -----------------------------------------------------------------------------------
+
+    def receivers(self, record: Record) -> list[Candidate]:
+        """Return the live peers that we may push this version to, whether or not they already hold it."""
+        me = self._rules.myself()
+        found, archived = [], not self.draining and self.skips_spots(record)
+        for peer in self._membership.alive():
+            candidate = None if peer == self._me else self._rules.candidate(peer)
+            if candidate is None or candidate.name == record.origin:
+                continue
+            if archived and is_spot(candidate, record.kind):
+                continue
+            barred = candidate.reader is not None and not candidate.reader.may_read(*record.key)
+            if not barred and may_push(me, candidate, record.kind):
+                found.append(candidate)
+        return found
+
+    def last_resort(self, record: Record) -> Candidate | None:
+        """Return the author of an offloaded version, if it would take that back as a backup copy.
+
+        To *offload* a version, the author deleted its file, and relied on the cluster to keep it.
+        """
+        author = self._origin(record)
+        if author is None or not record.life.offloaded or not self.staying([author.peer]):
+            return None
+        return author if may_push(self._rules.myself(), author, record.kind) else None
+
+    def offer_to_skipped(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
+        """Offer a version to the nodes that repair skips, because a caller waits for `copies`.
+
+        Repair skips the chosen spots (`skips_spots`), and the nodes that would replace an offline holder that
+        is expected back. Only as many get an offer as the other chosen holders fall short of `copies`. Peers
+        in `tried` get none, and those that get one are added to it.
+        """
+        chosen = self._rules.holders_without_waiting(record)
+        alive = self.living(member.peer for member in chosen if member.peer != self._me)
+        pullers = self._rules.pullers(record)
+        untried = (peer for peer in alive if peer not in tried)
+        skipped = [peer for peer in untried if peer not in pullers or self._is_spot(peer, record.kind)]
+        out: Out = []
+        shortfall = copies - (len(alive) - len(skipped))
+        for peer in skipped[: max(0, shortfall)]:
+            tried[peer] = None
+            out += self.offer_to(peer, record, insist=True)
+        return out
+
+    def outside_receivers(self, record: Record) -> list[PeerId]:
+        """Return the lasting nodes that could hold the missing copy outside the author's zone.
+
+        Empty if that copy exists, is not wanted, or is another peer's responsibility.
+        """
+        origin = self._origin(record)
+        if origin is None or not origin.zone or not self._rules.settings.copies_of(record.kind):
+            return []
+        alive = self._membership.alive()
+        holders = [peer for peer in self.holders(record) if peer in alive or self._rules.is_remembered(peer)]
+        holders += self._rules.awaited(record)
+        if any(
+            member is not None and member.is_outside(origin.zone)
+            for member in map(self._rules.candidate, holders)
+        ):
+            return []
+        if self._rules.plan(record.kind).interval == NEVER or not self.is_responsible_for(record):
+            return []
+        if self._rules.census_of(record).is_confined(origin.zone):
+            return []  # Spares a cluster with one zone the search below, for every version in every cycle.
+        return [
+            member.peer
+            for member in self.receivers(record)
+            if member.is_outside(origin.zone) and not member.ephemeral
+        ]
+
+    def offer_outside(self, record: Record, insist: bool) -> Out:
+        """Offer a version to one of `outside_receivers`, preferring a chosen holder unless `insist`."""
+        pool, chosen = self.outside_receivers(record), self._rules.pullers(record)
+        if not pool:
+            return []
+        pool = [peer for peer in pool if insist or peer in chosen] or pool
+        peer = pool[self._rng.getrandbits(16) % len(pool)]
+        return self.offer_to(peer, record, insist=peer not in chosen)
+
+    def offer_to(
+        self, peer: PeerId, record: Record, insist: bool, priority: str = "normal", backup: bool = True
+    ) -> Out:
+        """Offer a version to one peer. `insist`: it takes the version even if it was not chosen.
+
+        Without `backup`, the peer keeps its copy like one that a user has requested there.
+        """
+        offer = Offer(entry_of(record), PRIORITIES.index(priority), asked=insist, rate=0, backup=backup)
+        return self._unsent.say(peer, News((record.packed,))) + self._unsent.say(peer, offer)
+
+    def _is_spot(self, peer: PeerId, kind: str) -> bool:
+        candidate = self._rules.candidate(peer)
+        return candidate is not None and is_spot(candidate, kind)
+
+    def offer(
+        self,
+        record: Record,
+        count: int,
+        tried: dict[PeerId, None],
+        insist: bool,
+        linked: bool = False,
+        backup: bool = True,
+    ) -> Out:
+        """Offer a version to up to `count` peers that lack it and are not in `tried`; add them to `tried`.
+
+        `insist`: also offer it to peers that the placement rules did not choose, at high priority.
+        `linked`: offer it only to peers with an open link, which can download it immediately.
+        """
+        places, chosen = self._places(record), self._rules.pullers(record)
+        pool = {
+            candidate.peer: candidate
+            for candidate in self.receivers(record)
+            if candidate.peer not in tried
+            and candidate.place not in places
+            and (insist or candidate.peer in chosen)
+            and (self._dialing.linked(candidate.peer) or not linked)
+        }
+        priority = "normal" if not insist else "critical" if self.draining else "high"
+        out: Out = []
+        order = self.in_order_of_offers(record, pool.values())
+        if not insist and (census := self._rules.census_beyond_keep(record)).releasing:
+            # The next cycle must choose the same node, which may still be downloading.
+            order = [
+                member.peer for member in census.rank_holders(record.key.hash, record.origin, pool.values())
+            ]
+        for peer in order:
+            if count <= 0:
+                break
+            if pool[peer].place in places:
+                continue
+            places.add(pool[peer].place)
+            tried[peer] = None
+            count -= 1
+            out += self.offer_to(peer, record, insist, priority, backup)
+        return out
+
+    def had_no_room(self, key: ArtifactKey, peer: PeerId) -> None:
+        """Note that a peer declined an offer for its size, so that others get the next ones."""
+        put_newest(self._declined, (key, peer), None, _MAX_DECLINED)
+
+    def in_order_of_offers(self, record: Record, receivers: Iterable[Candidate]) -> list[PeerId]:
+        """Order the receivers, the best holder first; equal ones by a weighted draw."""
+        pool = {member.peer: member for member in receivers}
+        chosen = self._rules.pullers(record)
+
+        def drawbacks(peer: PeerId) -> tuple[bool, ...]:
+            member = pool[peer]
+            return (
+                (record.key, peer) in self._declined,
+                member.leaving,
+                member.name == record.origin,
+                member.ephemeral,
+                peer not in chosen,
+                not selects(member, record),
+                member.crowded,
+            )
+
+        weights = {peer: push_weight(member).value for peer, member in pool.items()}
+        return sorted(sample(weights, len(pool), self._rng), key=drawbacks)
+
+
+def _as_holder(member: Candidate, origin: Candidate | None, record: Record) -> Holder:
+    """Classify a holder for the table in `required_copies.py`. One that shares the author's disk counts as author."""
+    if origin is not None and member.place == origin.place:
+        return Holder.EPHEMERAL_AUTHOR if member.ephemeral else Holder.LASTING_AUTHOR
+    if member.ephemeral:
+        return Holder.EPHEMERAL
+    return Holder.CONSUMER if selects(member, record) else Holder.LASTING

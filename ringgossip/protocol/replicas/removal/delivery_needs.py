@@ -1,0 +1,192 @@
+"""Decide which versions are downloaded and kept in spite of `keep:`, because `deliver:` needs them.
+
+In node.yaml, `keep:` limits this node's replicas, and `deliver:` copies or links them into a user's folder.
+A node with `keep: {newest: 2}` is down while five checkpoints are published. Its folder should still get all
+five. So a version that the folder lacks is *needed*: it is downloaded whatever `keep:` says, and not evicted
+until it is delivered. So are its *sidecars*, the small files that accompany a model. If it is a *pointer*, a
+file such as `latest` that names `step-200`, then that *target* is needed too.
+
+In two cases `keep:` still applies, and `status` names the versions that it withholds, or counts the games:
+
+- A node that joins after 500 checkpoints skips this *backlog*: names that the folder never had, and that were
+  published both before its `deliver:` rule first applied and before this peer started.
+- The folder gets links and not copies. A link would disappear as soon as its replica was evicted. Only a
+  file that keeps its replica because it grows (`growing_files.py`) gets its updates.
+
+Nothing here is stored. After a restart or a reload, the code that writes the folders reports each path (a
+`Slot`) to `checked` again.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final, NamedTuple
+
+from ringgossip._base.text import names_text
+from ringgossip.content.descent import Descent, descent
+from ringgossip.content.order import is_older
+from ringgossip.content.pointers import Target, target_of
+from ringgossip.content.record import Record
+from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.catalog.choice import Choice, Slot
+from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.pointing import Folder, IsThere
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import Out
+from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
+
+_MAX_COUNTED: Final = 1000  # withheld versions that one call of `status` counts
+
+
+class _Lack(NamedTuple):
+    """The version that a path waits for, and what must be downloaded for it whatever `keep:` says."""
+
+    record: Record
+    needs: tuple[Target, ...]
+
+
+def _content(record: Record) -> Target:
+    """Identify a version by kind, name and content hash, as a pointer identifies its target."""
+    return Target.of(record.kind, record.name, record.root.hex())
+
+
+class DeliveryNeeds:
+    """Tracks the versions that delivery folders lack, and exempts the needed ones from `keep:`."""
+
+    def __init__(self, context: Context, choice: Choice, growing: GrowingFiles) -> None:
+        self._name = context.name
+        self._started_at = context.started_at
+        self._clock = context.clock
+        self._flags = context.flags
+        self._rules = context.rules
+        self._transfer = context.transfer
+        self._versions = context.versions
+        self._choice = choice
+        self._growing = growing
+        self._lacking: dict[tuple[Folder, Slot], _Lack] = {}
+        self._needed: Counter[Target] = Counter()  # content -> how many paths need it
+
+    def is_needed(self, record: Record) -> bool:
+        """Return whether a folder waits for this content."""
+        return bool(self._needed) and record.origin != self._name and _content(record) in self._needed
+
+    def clear(self) -> None:
+        """Forget all paths, because the rules may have changed."""
+        self._lacking.clear()
+        self._needed.clear()
+
+    def checked(
+        self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
+    ) -> Out:
+        """Record the state of a path after an attempt to deliver to it, and download the content it needs.
+
+        `has` is what was delivered there, if anything. `links` says that the folder gets links and not
+        copies. `is_there` returns whether a pointer's target is present. Returns the effects that start the
+        downloads.
+        """
+        previous = self._lacking.pop((folder, slot), None)
+        needs: tuple[Target, ...] = ()
+        record = self._choice.awaited(slot, has, now)
+        if record is not None:
+            # Comparing content is not enough for a *marker*, an empty file such as `DONE`. Its versions
+            # differ only in their target. One made by `publish` has no target, so check both versions.
+            is_new_pointer = (
+                has is not None and bool(has.target or target_of(record)) and is_older(has, record)
+            )
+            is_lacking = is_new_pointer or not folder.has(slot, record.root.hex())
+            is_news = is_lacking and self._is_news(record, has, folder.since(slot))
+            is_due = is_news and self._overrides_keep(record, links)
+            needs = tuple(self._needs(record, is_lacking, is_due, is_there))
+            if needs or (is_lacking and not KINDS[record.kind].has_games):
+                self._lacking[folder, slot] = _Lack(record, needs)
+            if is_news and KINDS[record.kind].live:
+                self._growing.changed(record, now)
+        return self._replace_needs(previous.needs if previous else (), needs, now)
+
+    def _replace_needs(self, before: tuple[Target, ...], needs: tuple[Target, ...], now: float) -> Out:
+        """Replace one path's needs `before` by `needs`, and start downloading those that are new."""
+        self._needed.update(needs)
+        self._needed.subtract(before)
+        for need in before:
+            if not self._needed[need]:
+                del self._needed[need]
+        return [effect for need in needs if need not in before for effect in self._pull(need, now)]
+
+    def _overrides_keep(self, record: Record, links: bool) -> bool:
+        """Return whether a version that is no backlog is delivered whatever `keep:` says."""
+        if self._growing.is_postponed(record):
+            return False
+        if not links or target_of(record) is not None:
+            return True
+        # A link would disappear when `keep:` evicts the replica. But that of a growing file stays.
+        replica = self._versions.visible(record.key)
+        if replica is None or not KINDS[record.kind].live:
+            return False
+        return descent(replica, record) is Descent.CONTINUES
+
+    def _is_news(self, record: Record, has: Entry | None, since: float) -> bool:
+        """Return whether a version that a folder lacks is no backlog.
+
+        `since` is when the folder's rule first applied, in Unix seconds. An update of a delivered file is
+        news, and so is a name that was published since then.
+        """
+        if target_of(record) is not None and record.sequence > 1:
+            # `latest` is rewritten at each checkpoint, and is never backlog. A `DONE` per checkpoint may be.
+            return True
+        since = min(since, self._clock.wall(self._started_at))  # The stored time may be from a wrong clock.
+        is_update = has is not None
+        return is_update or 0 < 1000 * since <= record.life.published_at
+
+    def _needs(self, record: Record, is_lacking: bool, is_due: bool, is_there: IsThere) -> Iterator[Target]:
+        """Yield the content that is exempt from `keep:`: of the version, its sidecars and its target.
+
+        `is_lacking` says that the folder lacks the version, and `is_due` that it must get it despite `keep:`.
+        A version that is not due, but is on this node anyway, may still need its sidecars and its target.
+        """
+        if is_due:
+            yield _content(record)
+        elif self._choice.readable(record) != record:
+            return  # The version is not here, and `keep:` may withhold it with its sidecars and target.
+        # Sidecars are published as one *bundle*. These are the newest one, and ours for this version.
+        bundle, local_bundle = self._choice.sidecars(record)
+        if bundle is not None:
+            was_never_here = not local_bundle and not self._flags.is_evicted(bundle)
+            if is_due or was_never_here:
+                yield _content(bundle)
+        target = target_of(record)
+        if target is None or not is_lacking:
+            return
+        # A marker from the backlog gets its target only if both are of one kind, so that the same `keep:`
+        # limits the markers. Thousands of old markers of another kind could each fetch a checkpoint.
+        if (is_due or target.kind == record.kind) and not is_there(target):
+            yield target
+
+    def _pull(self, need: Target, now: float) -> Out:
+        """Start downloading the listed versions with this content, even if `keep:` has evicted them."""
+        out = Out()
+        of_any_author = Slot(need.kind, origin="", name=need.name)
+        for record in filter(self.is_needed, self._choice.listed(of_any_author)):
+            if self._has_keep_rule(record):
+                out += self._flags.forget_eviction(record.key)
+            if self._rules.wants_now(record, now):
+                out += self._transfer.want(record, now)
+        return out
+
+    def _has_keep_rule(self, record: Record) -> bool:
+        return any(rule.kind == record.kind for rule in self._rules.settings.keep)
+
+    def problems(self) -> list[Problem]:
+        """Return one problem for all that `keep:` withholds from `deliver:`."""
+        wanting = self._rules.wanting
+        lacking = (record for record, _ in self._lacking.values() if self._has_keep_rule(record))
+        withheld = (record for record in lacking if getattr(wanting(record), "code", "") == "evicted")
+        names = list(dict.fromkeys(record.key.text for record in islice(withheld, _MAX_COUNTED)))
+        if not names:
+            return []
+        text = f"`keep:` withholds {'at least ' * (len(names) == _MAX_COUNTED)}{names_text(names, 3)}"
+        remedy = (
+            "fetch one with `ringgossip wait KIND NAME --delivered`, raise the limit, narrow `match:`, "
+            "or let old names expire with `retention:`"
+        )
+        return [problem("keep_withholds", f"{text} from `deliver:`", remedy)]

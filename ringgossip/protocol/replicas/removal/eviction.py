@@ -1,0 +1,572 @@
+"""Evict copies that exceed the `keep:` rules, once enough other holders pledge to keep theirs.
+
+`keep:` in node.yaml limits this node's replicas by number, age or size. With `newest: 2`, `step-100` should
+go when `step-300` arrives. But if all its holders evicted it at once, each relying on the others, it would be
+lost. So we first request *pledges*: a holder checks its file, and promises on its own link to keep that
+verified copy for ten minutes. A holder refuses if it is leaving, or is evicting that version itself.
+
+Fifteen trainers reach their limits together. Placement's ranking orders the holders of each version
+(`Census.rank_holders`), and each requests pledges only from the first few, its *keepers*. So twelve evict it
+at once. The versions beyond its limits that a node keeps for the others are its *share*. Except
+for games, it passes those on to holders with larger limits, which want them anyway.
+
+The *guard* (`guard.py`) decides whether a removal is allowed: whether it has enough pledges, and whether the
+copy has a *claim*, which is a reason to keep it, such as a pin. This node's own publications are never
+evicted. Other removals that need pledges, such as those of `gc`, also go through `release`.
+
+The copy that a holder pledges is the *stand-in* for ours, and may usually be a later version. Messages name
+it by its 72-byte *entry*: key hash, sequence and content hash.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from itertools import islice, takewhile
+
+from ringgossip._base.passes import Survey, Worklist
+from ringgossip._base.text import bytes_text, count_text, names_text, quoted
+from ringgossip.content.descent import Descent, descent
+from ringgossip.content.record import EPOCH, ArtifactKey, Record, unpack_record
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import LINK, NEVER, Cause, Effect, NeedLink, Out, RemoveCopy, Send, SendPledges
+from ringgossip.protocol.replicas.holdings.claims import Claim
+from ringgossip.protocol.replicas.holdings.placement import StandIn
+from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
+from ringgossip.protocol.replicas.removal.guard import LACKS_HOLDERS, Guard, Obstacle, Unmet, obstacle_text
+from ringgossip.protocol.replicas.removal.keep_rules import KeepRules
+from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing
+from ringgossip.wire.messages import Message, Pledged, PledgeWanted
+
+_SOON = 2.0  # seconds until the next scan after `keep:` or a pin changed
+_TIMEOUT = 10.0  # seconds that holders have to answer
+_MAX_PENDING = 200  # evictions waiting for pledges at one time
+_SLICE = 200  # copies that could not be evicted, and that each scan judges again although nothing has changed
+_DIALED = 3  # holders to connect to, if none is linked
+_REMEDIES: dict[Obstacle, str] = {
+    Unmet.LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
+    Unmet.ONLY_EPHEMERAL: "add a lasting node or a bucket that takes it, or let it expire with `retention:`",
+    Claim.UNDELIVERED: "see the problem of that delivery",
+    Claim.REVOKED_GAMES: "withdraw them, or raise the limit",
+}
+# The claims that are reported as a problem. The others end by themselves, or exempt the copy from `keep:`.
+_NEEDS_USER = Claim.UNDELIVERED | Claim.REVOKED_GAMES
+
+
+@dataclass(slots=True, eq=False)
+class _Pending:
+    """A copy whose eviction is waiting for pledges."""
+
+    removal: RemoveCopy
+    until: float
+    asked: dict[PeerId, bytes]  # holder -> the entry of the stand-in that we requested it to pledge
+    pledged: dict[PeerId, None] = field(default_factory=dict)
+    needs_enrolled: bool = False  # One of the pledges must be from an enrolled keeper.
+    # For our share: the holders that rank after us. They pledge only what their own `keep:` covers.
+    after_us: frozenset[PeerId] = frozenset()
+
+
+class Eviction:
+    """The state machine that evicts local copies and grants pledges to other peers."""
+
+    def __init__(
+        self,
+        context: Context,
+        *,
+        keep: KeepRules,
+        guard: Guard,
+        rebalancing: Rebalancing,
+        growing: GrowingFiles,
+    ) -> None:
+        self._growing = growing
+        self._settings = context.settings.replicas
+        self._keep = keep
+        self._rebalancing = rebalancing
+        self._me = context.me
+        self._guard = guard
+        self._dialing = context.dialing
+        self._rules = context.rules
+        self._flags = context.flags
+        self._versions = context.versions
+        self._serving = context.serving
+        self._placement = context.placement
+        self._rng = context.rng
+        self._leaving: dict[bytes, _Pending] = {}  # evictions that wait for pledges, by version entry
+        # Copies that the last scan could not evict -> (why, whether the scan before could not either).
+        self._blocked: dict[Record, tuple[Obstacle, bool]] = {}
+        self._share: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
+        self._totals = Survey[dict[str, tuple[int, int]]]()
+        self._for_next_scan: dict[Record, None] = {}
+        self._ahead = Worklist[Record]()  # what the running scan has yet to judge
+        self._batch_at = NEVER
+        self._unanswered: dict[Record, None] = {}  # copies whose keepers have not all pledged in time
+        self._no_scan_before = context.started_at
+        self._scan_at = context.started_at + context.settings.replicas.evict_interval * (
+            0.5 + context.rng.random()
+        )
+
+    def gone(self, record: Record) -> None:
+        """Cancel the pending eviction of a copy that is no longer here."""
+        self._leaving.pop(entry_of(record), None)
+        for table in self._blocked, self._share, self._for_next_scan, self._unanswered:
+            table.pop(record, None)
+        self._rebalancing.removed(record)
+
+    def holders_changed(self, key: ArtifactKey) -> None:
+        """Have the next scan judge the copies of an artifact again that we could not evict."""
+        for record in self._versions.held(key) if self._share or self._blocked else ():
+            if record in self._share or record in self._blocked:
+                self._for_next_scan[record] = None
+
+    def member_up(self, peer: PeerId, now: float) -> None:
+        """Judge again what we may have kept only in the place of a member that has returned."""
+        if self._share or self._blocked:
+            self._rules.rescan(now, peer)
+
+    def disk_measured(self, now: float) -> None:
+        """Scan soon if the disk is about to stop receiving, or has stopped."""
+        self._rebalancing.disk_measured()
+        if self._rules.limited_kinds and self._rules.is_crowded():
+            self._scan_in_about(_TIMEOUT, now)
+
+    def rules_changed(self, now: float) -> None:
+        """Schedule an eviction scan soon, because a pin has changed what `keep:` covers."""
+        self._scan_in_about(_SOON, now)
+
+    def keep_reloaded(self, now: float) -> None:
+        """Scan after a pause, because the user may be giving other holders a limit too.
+
+        Until we hear of their limits, they rank first for every version, and our requests would bind them.
+        Games get their rule on all trainers, so that pause is long enough for a loop over the hosts.
+        """
+        limits_games = any(KINDS[rule.kind].has_games for rule in self._rules.settings.keep)
+        pause = self._settings.evict_interval / 2 if limits_games else _SOON
+        self._scan_at = self._no_scan_before = now + pause
+
+    def _scan_in_about(self, seconds: float, now: float) -> None:
+        due = now + seconds * (0.5 + self._rng.random())
+        self._scan_at = min(self._scan_at, max(due, self._no_scan_before))
+
+    def lacks_holders(self, removal: RemoveCopy, now: float) -> bool:
+        """Return whether a removal would have too few pledges even if every holder gave one."""
+        return self._obstacle(removal, self._stand_ins(removal), now) in LACKS_HOLDERS
+
+    def _stand_ins(self, removal: RemoveCopy) -> dict[PeerId, StandIn]:
+        """Return the holders whose pledges we would request."""
+        stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
+        if not self._relies_on_keepers(removal):
+            return stand_ins
+        if removal.cause is Cause.SURPLUS:
+            keepers = self._rules.pullers(removal.record)
+        else:
+            keepers = self._keepers(removal, filter(self._dialing.linked, stand_ins))
+        return {peer: stand_ins[peer] for peer in keepers if peer in stand_ins}
+
+    def _relies_on_keepers(self, removal: RemoveCopy) -> bool:
+        """Return whether many holders may remove this version at once: it is outranked, or beyond `keep:`.
+
+        They must not rely on each other, so only its keepers are asked, and their pledges are binding.
+        """
+        is_outranked = removal.cause is Cause.SURPLUS and self._rules.census_of(removal.record).releasing
+        return bool(is_outranked) or removal.cause is Cause.KEEP
+
+    def _keepers(self, removal: RemoveCopy, holders: Iterable[PeerId]) -> list[PeerId]:
+        """Return as few of the holders that rank before us as the guard needs; all if they are too few.
+
+        If those few have failed us once, it is all of them too, so that one silent member blocks nothing.
+        """
+        before_us = self._ranked_before_us(removal.record, holders)
+
+        def are_enough(peers: Iterable[PeerId]) -> bool:
+            return self._guard.missing_for_keep(replace(removal, holders=tuple(peers))) is None
+
+        if removal.record in self._unanswered or not are_enough(before_us):
+            return before_us
+        keepers = next(filter(are_enough, (before_us[:count] for count in range(len(before_us) + 1))))
+        for peer in reversed(keepers[1:-1]):  # The first may be the enrolled one, and the last was needed.
+            if are_enough(other for other in keepers if other != peer):
+                keepers.remove(peer)
+        return keepers
+
+    def _ranked_before_us(self, record: Record, holders: Iterable[PeerId]) -> list[PeerId]:
+        """Return the holders on which we may rely, the best keeper first.
+
+        The author comes last. It counts as no copy, but may be a model's one lasting holder beside spots.
+        """
+        members = list(filter(None, map(self._rules.candidate, (*holders, self._me))))
+        replicas = [member for member in members if member.name != record.origin]
+        incumbents = () if self._guard.needs_exact(record) else self._placement.incumbents(record)
+        # A member that has only been offered the version is ranked as if it had it.
+        incumbents = (*((member.peer, record.sequence) for member in replicas), *incumbents)
+        census = self._rules.census_beyond_keep(record)
+        ranked = [
+            member.peer
+            for member in census.rank_holders(record.key.hash, record.origin, replicas, incumbents)
+        ]
+        authors = [member.peer for member in members if member.name == record.origin]
+        return [*takewhile(lambda peer: peer != self._me, ranked), *authors]
+
+    def _has_enrolled_keeper(self, record: Record, peers: Iterable[PeerId]) -> bool:
+        return any(
+            member.enrolled and member.name != record.origin for member in self._placement.staying(peers)
+        )
+
+    def _obstacle(self, removal: RemoveCopy, pledged: Iterable[PeerId], now: float) -> Obstacle | None:
+        """Return what would still prevent a removal if these peers had pledged; None if nothing."""
+        return self._guard.obstacle(replace(removal, holders=tuple(pledged)), now)
+
+    def release(self, removal: RemoveCopy, now: float) -> Out:
+        """Take the next step toward removing a copy. The caller may repeat this, as links open.
+
+        Returns the first of these that applies:
+
+        - the removal itself, if the guard allows it now;
+        - nothing, if even the pledges of all holders would not be enough;
+        - requests for pledges, if the linked holders are enough. `receive` then returns the removal;
+        - nothing, if we only tidy up, for `keep:` (`KEEP`) or because a backup copy is needless (`SURPLUS`);
+        - requests for links to more holders.
+        """
+        if not self._guard.obstacle(removal, now):
+            return [removal]
+        stand_ins = self._stand_ins(removal)
+        if self._obstacle(removal, stand_ins, now):
+            return []
+        linked = {peer: stand_in for peer, stand_in in stand_ins.items() if self._dialing.linked(peer)}
+        if not self._obstacle(removal, linked, now):
+            return self._request_pledges(removal, linked, now)
+        if removal.cause in (Cause.KEEP, Cause.SURPLUS):
+            return []  # No caller waits for these.
+        unlinked = [peer for peer in stand_ins if peer not in linked]
+        return [NeedLink(peer) for peer in unlinked[:_DIALED]]
+
+    def _pass_share_on(self, removal: RemoveCopy, now: float) -> Out:
+        """Try to evict a version of our share, by relying on holders whose own limits cover it.
+
+        A small disk keeps two checkpoints, and an archive fifty. Both have reached their limits, so they rank
+        alike. Games are not passed on: the trainers with the largest limits would end up with all of them.
+        """
+        record = removal.record
+        if KINDS[record.kind].has_games or entry_of(record) in self._leaving:
+            return []
+        holders = self._placement.stand_ins(record, self._guard.needs_exact(record))
+        replicas = (peer for peer in holders if peer != record.signer)
+        linked = {peer: holders[peer] for peer in replicas if self._dialing.linked(peer)}
+        if self._obstacle(removal, linked, now):
+            return []
+        if self._rules.myself().enrolled and not self._has_enrolled_keeper(record, linked):
+            return []
+        after_us = frozenset(linked).difference(self._ranked_before_us(record, holders))
+        self._leaving[entry_of(record)] = _Pending(removal, now + _TIMEOUT, asked={}, after_us=after_us)
+        return self._request_pledges(removal, linked, now)
+
+    def _request_pledges(self, removal: RemoveCopy, stand_ins: dict[PeerId, StandIn], now: float) -> Out:
+        """Start or continue an eviction, and request a pledge from each holder not yet asked."""
+        entry = entry_of(removal.record)
+        eviction = self._leaving.get(entry)
+        if eviction is None or eviction.removal != removal or now >= eviction.until:
+            eviction = self._leaving[entry] = _Pending(removal, until=now + _TIMEOUT, asked={})
+        if removal.cause is Cause.KEEP and self._rules.myself().enrolled:
+            eviction.needs_enrolled = self._has_enrolled_keeper(removal.record, stand_ins)
+        # These two causes remove backup copies, which we hold only for others. They need no *binding* pledge,
+        # only a confirmation that the stand-in exists now. A binding one would stop a trainer from updating
+        # its copy of a database in place, so it would fall behind whenever another node drops a backup copy.
+        # The trainer still cannot remove its copy without collecting new pledges.
+        is_binding = removal.cause not in (Cause.SURPLUS, Cause.NO_ROOM) or self._relies_on_keepers(removal)
+        out: Out = []
+        for peer, stand_in in stand_ins.items():
+            if eviction.asked.get(peer) != stand_in.entry:
+                eviction.asked[peer] = stand_in.entry
+                within_keep = peer in eviction.after_us
+                request = PledgeWanted(
+                    stand_in.entry, stand_in.is_exact, is_binding, stand_in.records, within_keep
+                )
+                out.append(Send(peer, request, LINK))
+        return out
+
+    def pledge_verified(self, record: Record, now: float) -> bool:
+        """Pledge a copy that was just hashed; return False if the pledge must be refused."""
+        held = self._versions.stays(entry_of(record))
+        return held is not None and self._pledge(held, is_binding=True, now=now)
+
+    # --- time -----------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Start evicting copies that exceed the rules; abandon evictions that got too few pledges in time."""
+        for entry, eviction in list(self._leaving.items()):
+            if now >= eviction.until:
+                del self._leaving[entry]
+                if not eviction.after_us:
+                    self._unanswered[eviction.removal.record] = None
+        out = self._begin_scan(now) if now >= self._scan_at else []
+        if self._ahead and now >= self._batch_at:
+            self._batch_at = now + self._settings.scan_pause
+            for record in self._ahead.take(max(0, _MAX_PENDING - len(self._leaving))):
+                out += self._judge(record, now)
+        return out
+
+    def _begin_scan(self, now: float) -> Out:
+        """Queue the copies that newly exceed the rules, or whose holders have changed, and a few others."""
+        # Jitter: a peer before 0.10.0 that always scanned at the same moment would always refuse us.
+        self._scan_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
+        self._keep.tick(now)
+        self._growing.forget_idle(now)
+        out, share = self._keep.persist(), list(islice(self._share, _SLICE))
+        if not self._ahead:  # Otherwise the evictions that are still to come may make enough room.
+            pledged = (record for record in self._for_next_scan if self._waits_for_our_pledge(record, now))
+            out += self._rebalancing.offer(share, self._would_relieve, sum(record.size for record in pledged))
+        changed, self._for_next_scan = self._for_next_scan, {}
+        self._ahead.extend((*self._keep.take_exceeding(), *changed, *islice(self._blocked, _SLICE), *share))
+        self._batch_at = now
+        return out
+
+    def _waits_for_our_pledge(self, record: Record, now: float) -> bool:
+        return record not in self._share and self._guard.is_pledged(record, now)
+
+    def _would_relieve(self, record: Record, peer: PeerId) -> bool:
+        """Return whether we could evict a copy if one more peer held it, and only then."""
+        keepers = self._ranked_before_us(record, [*self._guard.other_holders(record), peer])
+        with_peer = RemoveCopy(record, Cause.KEEP, "", tuple(keepers))
+        without = replace(with_peer, holders=tuple(keeper for keeper in keepers if keeper != peer))
+        return not self._guard.missing_for_keep(with_peer) and bool(self._guard.missing_for_keep(without))
+
+    def _judge(self, record: Record, now: float) -> Out:
+        """Start to evict a copy that exceeds the rules, or note why it stays."""
+        was_blocked = self._blocked.pop(record, None) is not None
+        self._share.pop(record, None)
+        if not (reason := self._keep.reason_to_evict(record)):
+            return []
+        removal = RemoveCopy(record, Cause.KEEP, reason)
+        if claims := self._guard.claims(record, now) & _NEEDS_USER:
+            self._blocked[record] = next(iter(claims)), was_blocked
+            self._for_next_scan[record] = None
+        elif self._growing.keeps_replica(record, now):
+            self._for_next_scan[record] = None  # Without a replica, its next version would come whole.
+        elif self._rebalancing.keeps_returning(record, now):
+            self._share[record] = None
+        elif self._is_our_share(removal):
+            self._share[record] = None
+            return self._pass_share_on(removal, now)
+        elif (obstacle := self._obstacle(removal, self._guard.other_holders(record), now)) in LACKS_HOLDERS:
+            self._blocked[record] = obstacle, was_blocked
+            return self._try_release(removal, now)  # Holders of unknown later versions may still pledge.
+        else:
+            self._for_next_scan[record] = None  # A claim may be in the way, or a keeper may refuse.
+            return self._try_release(removal, now)
+        return []
+
+    def _try_release(self, removal: RemoveCopy, now: float) -> Out:
+        return [] if entry_of(removal.record) in self._leaving else self.release(removal, now)
+
+    def _is_our_share(self, removal: RemoveCopy) -> bool:
+        """Return whether we are a keeper of a version that another node with a limit need not hold.
+
+        If every such node has to hold it, `keep:` has no effect, which is worth a warning.
+        """
+        record = removal.record
+        holders = self._placement.stand_ins(record, self._guard.needs_exact(record))
+        before_us = self._ranked_before_us(record, holders)
+        if not self._guard.missing_for_keep(replace(removal, holders=tuple(before_us))):
+            return False
+        others = dict.fromkeys((*holders, *sorted(self._rules.census(record.kind).limiters)))
+        return not self._guard.missing_for_keep(replace(removal, holders=tuple(others)))
+
+    def has_share(self) -> bool:
+        """Return whether this node is a keeper of any version beyond its limits."""
+        return bool(self._share)
+
+    def notes(self, now: float) -> list[Problem]:
+        """Return for each kind how much `keep:` leaves to other nodes, and how large our share is."""
+        totals = self._totals.get(self._add_up_share, count=len(self._share), now=now)
+        found = []
+        for kind, away in self._keep.kept_away(now).items():
+            count, size = totals.get(kind, (0, 0))
+            text = f"`keep:` leaves {count_text(away, 'older file')} of {kind} to other nodes"
+            if count:
+                text += f", and this node keeps {count:,} ({bytes_text(size)}) beyond its limit as its share"
+            if count or (away and KINDS[kind].has_games):
+                found.append(
+                    problem("keep_reached", text, f"`ringgossip wait {quoted(kind)} NAME` fetches one")
+                )
+        return found
+
+    def _add_up_share(self) -> dict[str, tuple[int, int]]:
+        totals: dict[str, tuple[int, int]] = {}
+        for record in self._share:
+            count, size = totals.get(record.kind, (0, 0))
+            totals[record.kind] = count + 1, size + record.size
+        return totals
+
+    def problems(self) -> list[Problem]:
+        """Return a problem for each obstacle that has kept `keep:` from evicting copies in two scans.
+
+        One scan is enough if the only other holders are ephemeral nodes, such as spot instances.
+        """
+        if not self._rules.settings.keep:
+            return []
+        blocked: dict[Obstacle, list[Record]] = {}
+        for record, (obstacle, was_blocked_before) in self._blocked.items():
+            if was_blocked_before or obstacle is Unmet.ONLY_EPHEMERAL:
+                blocked.setdefault(obstacle, []).append(record)
+        return [
+            problem(
+                "keep_blocked",
+                f"`keep:` cannot evict {names_text([record.key.text for record in records])}: "
+                f"{obstacle_text(obstacle)}",
+                _REMEDIES.get(obstacle) or self._remedy(records[:_SLICE]),
+            )
+            for obstacle, records in blocked.items()
+        ]
+
+    def _remedy(self, records: list[Record]) -> str:
+        """Return the advice for copies that have too few other holders."""
+        holders = ((one, self._placement.staying(self._guard.other_holders(one))) for one in records)
+        has_replica = any(holder.name != one.origin for one, others in holders for holder in others)
+        return (
+            f"add a node that wants it, {'lower `copies`, ' if has_replica else ''}or let it expire with "
+            "`retention:`; its author, leaving nodes and the bucket do not count"
+        )
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        if not self._rules.settings.keep:
+            return NEVER
+        can_go_on = self._ahead and len(self._leaving) < _MAX_PENDING
+        due = min(self._scan_at, self._batch_at) if can_go_on else self._scan_at
+        return min([due, *(eviction.until for eviction in self._leaving.values())])
+
+    # --- messages -----------------------------------------------------------------------------------
+
+    def receive(self, message: Message, sender: PeerId, now: float) -> Out:
+        """Handle a request for pledges, or a granted pledge."""
+        match message:
+            case PledgeWanted():
+                return self._answer(message, sender, now)
+            case Pledged(granted=True):
+                out: Out = []
+                for entry in entries_of(message.entries):
+                    out += self._receive_pledge(entry, sender, now)
+                return out
+        return []
+
+    def _answer(self, request: PledgeWanted, sender: PeerId, now: float) -> Out:
+        """Grant or refuse a pledge for each requested version.
+
+        A refusal is sent at once. A grant becomes `SendPledges`, so that the I/O layer checks the file first.
+        If we lack a version but the request includes its record, we may pledge a later one that has its data.
+        """
+        theirs = dict(zip(entries_of(request.entries), map(unpack_record, request.records)))
+        granted: list[tuple[bytes, Record]] = []
+        refused: list[bytes] = []
+        for entry in entries_of(request.entries):
+            held = self._stand_in_for(entry, request.exact)
+            if held is None and entry in theirs:
+                held = self._continuing(theirs[entry])
+            if held is not None and request.within_keep and self._keep.reason_to_evict(held):
+                held = None
+            if held is not None and self._pledge(held, request.binding, now):
+                granted.append((entry, held))
+            else:
+                refused.append(entry)
+        out: Out = [SendPledges(sender, tuple(granted), request.binding)] if granted else []
+        if refused:
+            out.append(Send(sender, Pledged(b"".join(refused), granted=False), LINK))
+        return out
+
+    def _stand_in_for(self, entry: bytes, is_exact: bool) -> Record | None:
+        """Return the copy that we could pledge for the version that an entry names; None if we have none.
+
+        Without `is_exact`, that is our newest copy, if it is this version or a later state of the same file.
+        With `is_exact`, it is this very version, unless we are about to drop it. For a database, our
+        *extract* will do too: a file with the rows of that version which our later version lacks.
+        """
+        if is_exact:
+            return (
+                self._versions.stays(entry)
+                or self._placement.own_extract(entry)
+                or self._of_last_whole_save(entry)
+            )
+        held = self._placement.held_version(entry)
+        return None if held is None or _is_later_epoch(held, entry) else held
+
+    def _of_last_whole_save(self, entry: bytes) -> Record | None:
+        """Return the overwritten version that an entry names, if the last complete checkpoint needs it.
+
+        A trainer vanished after it sent a new `model`, but not its `optimizer`. The previous `model` then
+        stays, as the one that fits the only `optimizer`. So we can pledge it.
+        """
+        previous = self._versions.previous_versions() if self._placement.fallbacks else ()
+        named = (record for record in previous if entry_of(record) == entry)
+        return next(filter(self._placement.is_of_last_whole_save, named), None)
+
+    def _continuing(self, theirs: Record) -> Record | None:
+        """Return our oldest version that is later than `theirs`, if it has all the data of `theirs`.
+
+        The requester's record, `theirs`, is not verified: a false one can only mislead the requester.
+        """
+        visible = self._versions.visible(theirs.key)
+        kept = [*self._versions.predecessors_of(theirs.key), *filter(None, [visible])]
+        later = min(
+            (held for held in kept if held.sequence > theirs.sequence),
+            key=lambda held: held.sequence,
+            default=None,
+        )
+        return later if later is not None and descent(theirs, later) is Descent.CONTINUES else None
+
+    def _pledge(self, held: Record, is_binding: bool, now: float) -> bool:
+        """Try to pledge a copy, and return whether that is granted. One that is about to go is refused.
+
+        Without `is_binding` we promise nothing, and only confirm that the copy is here now.
+        """
+        eviction = self._leaving.get(entry_of(held))
+        if eviction is not None and eviction.after_us:
+            del self._leaving[entry_of(held)]  # Others rely on our share, so we stay its keeper.
+        if self._rules.is_leaving or self._is_evicting(held, now) or self._is_offloading(held):
+            return False
+        return not is_binding or self._guard.pledge(held, now + self._settings.pledge, now)
+
+    def _is_offloading(self, held: Record) -> bool:
+        """Return whether our copy is still the user's file, which `offload` is about to delete.
+
+        `offload` publishes a file, marked as `offloaded`, and deletes it once the cluster has copies. That no
+        longer threatens our copy if the deletion is done, or if a user has requested the artifact here.
+        """
+        if not held.life.offloaded or not self._versions.is_ours(held):
+            return False
+        return not self._rules.has_offloaded(held) and not self._flags.was_asked(held.key)
+
+    def _is_evicting(self, held: Record, now: float) -> bool:
+        eviction = self._leaving.get(entry_of(held))
+        return eviction is not None and now < eviction.until
+
+    def _receive_pledge(self, entry: bytes, sender: PeerId, now: float) -> Out:
+        """Count a pledge for the evictions that requested it; return the removals that are now allowed."""
+        out: Out = []
+        for eviction in self._leaving.values():
+            if eviction.asked.get(sender) == entry and now < eviction.until:
+                eviction.pledged[sender] = None
+                removal = replace(eviction.removal, holders=tuple(eviction.pledged))
+                if eviction.needs_enrolled and not self._has_enrolled_keeper(removal.record, removal.holders):
+                    continue
+                out += [] if self._guard.obstacle(removal, now) else [removal]
+        return out
+
+
+def _is_later_epoch(held: Record, entry: bytes) -> bool:
+    """Return whether our database was recreated after the version that an entry names, so may lack its rows.
+
+    In a database's metadata, `EPOCH` is the sequence with which its file began. JSON Lines have text there.
+    """
+    began = held.metadata.get(EPOCH)
+    return type(began) is int and version_of(entry)[0] < began
+
+
+def pledge_answers(effect: SendPledges, intact: Iterable[bool]) -> list[Effect]:
+    """Return the messages for `effect`, given whether each of its copies is intact on disk."""
+    entries = {True: bytearray(), False: bytearray()}
+    for (entry, _), granted in zip(effect.copies, intact, strict=True):
+        entries[granted] += entry
+    return [
+        Send(effect.peer, Pledged(bytes(some), granted), LINK) for granted, some in entries.items() if some
+    ]

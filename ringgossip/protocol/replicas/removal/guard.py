@@ -1,0 +1,523 @@
+"""The guard: the one check on whether a copy, or a user's file, may be removed.
+
+A `keep:` rule decides to evict `step-100`, and a user pins it before the file is deleted. To be safe against
+such races, rules and commands only propose a removal (`RemoveCopy`). The guard judges it at the moment that
+it is carried out. A proposer may also ask beforehand.
+
+A removal has a *cause*, such as expiry. A copy has *claims*: reasons to keep it, such as a pin. The copy is
+removed only if the cause may override each claim (`holdings/claims.py` has that table), and the cause is still true
+(`Guard._unmet` has that one). Most causes rest on one of two facts:
+
+- The artifact has *ended*, or is *unlisted*: it has expired, was withdrawn, or its author was retired.
+- Other holders have *pledged* their copies: promised to keep them for ten minutes, so that we can remove
+  ours. `holdings/required_copies.py` says how many must, and when one must be *lasting*: not ephemeral like a spot instance.
+  The *bucket*, the cluster's optional object storage, can count as a copy too.
+
+An artifact's newest complete version on this node is its *visible* one. An older version may still have data
+that must not be lost. If a user deletes rows (*games*) from a database, the version before stays as a
+*predecessor*, or is reduced to an *extract*, a small database of only the deleted rows. And the author of an
+*offloaded* version has deleted its own file, and relies on the cluster to keep it.
+"""
+
+from collections.abc import Callable, Iterable
+from enum import Enum
+from typing import Final
+
+from ringgossip.content.catalog import Unlisted
+from ringgossip.content.descent import descent
+from ringgossip.content.extracts import is_extract
+from ringgossip.content.order import is_older
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import is_bundle, subject_of
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import Cause, RemoveCopy
+from ringgossip.protocol.replicas.holdings.claims import NEEDS_OWN_FILE, Claim, blocking, claims_text
+from ringgossip.protocol.replicas.holdings.ended_versions import SUPERSEDED
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
+from ringgossip.protocol.replicas.holdings.required_copies import (
+    READABLE_BUCKET,
+    Purpose,
+    Shortfall,
+    are_enough,
+    shortfall,
+)
+from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
+
+_MAX_PLEDGES: Final = 100_000
+
+
+class Unmet(Enum):
+    """The condition of a cause that does not hold. The values are for people."""
+
+    NOT_HERE = "it is not here"
+    LISTED = "it is listed again"
+    NOT_OURS = "another data folder published it"
+    WANTED_HERE = "it is wanted here"
+    NOT_CONTAINED = "a version with its games is gone"
+    NO_HOLDER = "no other living node holds it and stays"
+    TOO_FEW = "too few other nodes hold it"
+    ONLY_EPHEMERAL = "all its other replicas are on ephemeral nodes"
+    LAST_OUTSIDE = "no other lasting node outside its author's zone holds it"
+    ONLY_TOKEN_NODES = "all its other replicas are on token nodes"
+    WINNER_MISSING = "the version that outranks it is not here yet"
+
+
+# Why a copy stays: the claims that a cause may not override or, if there are none, why the cause is not true.
+Obstacle = Claim | Unmet
+
+LACKS_HOLDERS: Final = (
+    Unmet.NO_HOLDER,
+    Unmet.TOO_FEW,
+    Unmet.ONLY_EPHEMERAL,
+    Unmet.LAST_OUTSIDE,
+    Unmet.ONLY_TOKEN_NODES,
+)
+
+
+def obstacle_text(obstacle: Obstacle) -> str:
+    """Return an obstacle as a clause for people. No code may compare it."""
+    return claims_text(obstacle) if isinstance(obstacle, Claim) else obstacle.value
+
+
+class Guard:
+    """Judges removals, and remembers what this peer has promised about its copies."""
+
+    def __init__(
+        self,
+        context: Context,
+        *,
+        last_checkpoints: LastCheckpoints,
+        needs_successor: Callable[[ArtifactKey], bool],
+        is_set_aside: Callable[[ArtifactKey], bool],
+        is_undelivered: Callable[[Record], bool],
+        is_being_signed: Callable[[Record], bool],
+        is_readable: Callable[[Record], bool],
+    ) -> None:
+        self._name = context.name
+        self._catalog = context.catalog
+        self._rules = context.rules
+        self._flags = context.flags
+        self._inventory = context.inventory
+        self._versions = context.versions
+        self._endings = context.endings
+        self._placement = context.placement
+        self._last_checkpoints = last_checkpoints
+        self._needs_successor = needs_successor
+        self._is_set_aside = is_set_aside
+        self._is_undelivered = is_undelivered
+        self._is_being_signed = is_being_signed
+        self._is_readable = is_readable  # here, or on a disk that we share
+        self._pledges: dict[bytes, float] = {}  # entry -> when our pledge expires, earliest first
+        self._collected: dict[Record, None] = {}  # databases that the local collector has read
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def pledge(self, record: Record, until: float, now: float) -> bool:
+        """Promise to keep a copy; return False if too many promises are open."""
+        pledges = self._pledges
+        pledges.pop(entry_of(record), None)
+        while pledges and next(iter(pledges.values())) <= now:
+            del pledges[next(iter(pledges))]
+        if len(pledges) >= _MAX_PLEDGES:
+            return False
+        pledges[entry_of(record)] = until
+        return True
+
+    def end_pledge(self, record: Record) -> None:
+        """Forget our pledge of a copy, because a removal has overridden it."""
+        self._pledges.pop(entry_of(record), None)
+
+    def collector_read(self, records: Iterable[Record]) -> None:
+        """Set the versions that the local collector has read."""
+        self._collected = dict.fromkeys(records)
+
+    # --- why a copy stays -------------------------------------------------------------------------
+
+    def claims(self, record: Record, now: float) -> Claim:
+        """Return every reason for which this node holds a copy."""
+        is_visible = self._versions.visible(record.key) == record
+        claims = self._versions.claims_on(record)
+        for claim, applies in (
+            (Claim.PINNED, self._flags.is_pinned(record.key)),
+            (Claim.REVOKED_GAMES, self._is_republished_by_us(record)),
+            (Claim.OTHERS_GAMES, self._is_extract_of_listed(record)),
+            (Claim.OFFLOADED, self._is_offloaded(record)),
+            (Claim.RENAMED, self._is_history_of_renamed(record)),
+            (Claim.LAST_OF_SERIES, self._last_checkpoints.is_last_of_series(record)),
+            (Claim.SIDECARS, self._describes_held_file(record)),
+            (Claim.PLEDGED, self.is_pledged(record, now)),
+            (Claim.PULLED, self._versions.is_pulled(record) or self._is_being_signed(record)),
+            (Claim.UNDELIVERED, self._awaits_delivery(record)),
+            (Claim.UNCOLLECTED, self._awaits_collector(record)),
+            (Claim.UNCOMPARED, is_visible and self._needs_successor(record.key)),
+            (Claim.EARLIER_ARRIVING, self._versions.awaits_earlier(record)),
+            (Claim.SET_ASIDE, self._is_set_aside(record.key) if is_visible else self._is_recalled(record)),
+        ):
+            if applies:
+                claims |= claim
+        return claims
+
+    def is_pledged(self, record: Record, now: float) -> bool:
+        """Return whether another node relies on this copy."""
+        return self._pledges.get(entry_of(record), now) > now
+
+    def _is_recalled(self, record: Record) -> bool:
+        """Return whether a user has just requested this old version of a file deleted from a mirror.
+
+        A mirror is a shared folder whose deletions are replicated. `rollback` can undo such a deletion.
+        """
+        newest = self._catalog.get(record.key) if self._versions.is_leased(record) else None
+        return newest is not None and self._catalog.has_ended_with_history(newest)
+
+    def _is_republished_by_us(self, record: Record) -> bool:
+        """Return whether these are a revoked node's games that we have published again as our own.
+
+        `revoke --keep-games-except` (`cli/kept_games.py`) publishes node A's `games.db` as our `A/games.db`,
+        or with its sequence as `A/7/games.db`. A's version stays here while ours is listed.
+        """
+        if not KINDS[record.kind].has_games or self._endings.ended(record) is not Unlisted.RETIRED:
+            return False
+        names = (f"{record.origin}/{record.name}", f"{record.origin}/{record.sequence}/{record.name}")
+        ours = (self._catalog.get(record.key._replace(origin=self._name, name=name)) for name in names)
+        return any(kept is not None and not self._catalog.unlisted(kept) for kept in ours)
+
+    def _is_extract_of_listed(self, record: Record) -> bool:
+        """Return whether a copy is an extract that has ended only because its holder was retired.
+
+        Node B made an extract of the rows that were deleted from A's database, and was then retired. While
+        A's database is listed, those rows are still wanted.
+        """
+        if not is_extract(record.key) or self._endings.ended(record) is not Unlisted.RETIRED:
+            return False
+        return not self._endings.is_given_up(record) and not self._endings.source_ended(record)
+
+    def _is_offloaded(self, record: Record) -> bool:
+        """Return whether a version was offloaded and has not ended itself, even if its name has expired."""
+        if not record.life.offloaded:
+            return False
+        return not self._endings.ended(record) or self._endings.outlasts_its_name(record)
+
+    def _is_history_of_renamed(self, record: Record) -> bool:
+        """Return whether `versions: N` keeps this version under a name whose file was renamed."""
+        if record.life.versions <= 1:
+            return False
+        newest = self._catalog.get(record.key)
+        return newest is not None and self._catalog.is_renamed(newest)
+
+    def _describes_held_file(self, record: Record) -> bool:
+        """Return whether these are the expired sidecars of a checkpoint that is here, or still arriving.
+
+        Sidecars are small files that accompany a checkpoint, published as one *bundle*. They stay with it if
+        later checkpoints made them expire (`is_rotated_out`), but not if they expired by age.
+        """
+        newest = self._catalog.get(record.key) if is_bundle(record) else None
+        if newest is None or not self._catalog.is_rotated_out(newest):
+            return False
+        subject = record.key._replace(name=subject_of(record.name))
+        is_arriving = any(partial.key == subject for partial, _ in self._inventory.partial.values())
+        return is_arriving or self._versions.visible(subject) is not None
+
+    def _awaits_delivery(self, record: Record) -> bool:
+        """Return whether a `deliver:` folder still needs this copy of a listed artifact.
+
+        The folder learns that an artifact has ended only once our copy is removed. If it could claim that
+        copy, each would wait for the other.
+        """
+        return self._is_undelivered(record) and not self._catalog.is_unlisted(record.key)
+
+    def _awaits_collector(self, record: Record) -> bool:
+        """Return whether this node merges databases (`collect:`), and has yet to read this listed one."""
+        if not self._rules.settings.collects or not KINDS[record.kind].has_games or record in self._collected:
+            return False
+        return not (
+            record.is_jsonl or self._catalog.is_unlisted(record.key) or self._catalog.unlisted(record)
+        )
+
+    # --- whether it may go ------------------------------------------------------------------------
+
+    def obstacle(self, removal: RemoveCopy, now: float) -> Obstacle | None:
+        """Return why a copy must stay; None if it may go.
+
+        The answer is the claims that the removal's cause may not override or, if there are none, the
+        condition of the cause that is unmet. `removal.holders` are the peers that have pledged their copies.
+        """
+        if not self._inventory.holds(removal.record):
+            return Unmet.NOT_HERE
+        claims = self.claims(removal.record, now)
+        return blocking(claims, removal.cause) or self._unmet(removal, claims)
+
+    def is_superseded(self, record: Record, now: float) -> bool:
+        """Return whether nothing keeps a version any more."""
+        return not self.obstacle(RemoveCopy(record, Cause.SUPERSEDED, "it is superseded"), now)
+
+    def _unmet(self, removal: RemoveCopy, claims: Claim) -> Unmet | None:
+        """Return why the cause of a removal is not true; None if it is true.
+
+        | cause | is true if |
+        |---|---|
+        | `SUPERSEDED` | always: a version with a successor needs a claim to stay |
+        | `EXPIRED` | the artifact has expired, and we ended it or have synced our catalog since our start |
+        | `OUTLIVED` | the file was recreated, and the old file's last version has passed the lifetime |
+        | `GC` | the version has ended, and another disk has pledged it; or it is a superseded model |
+        | `FORCED_GC` | the version has ended |
+        | `KEEP` | enough other disks have pledged the version, or its author has ended it |
+        | `SURPLUS` | as for `KEEP`, and no user or rule here wants the copy (`is_held_for_others`) |
+        | `NO_ROOM` | as for `SURPLUS`, but a retired author's version usually needs no pledges |
+        | either, if outranked | see `_missing_for_outranked` |
+        | `SOURCE_DELETED` | the version is safe elsewhere: see `_missing_for_deleted_source` |
+        | `ROTATED` | we published the version; `folders/mirror/own_copies.py` checks the other conditions |
+        | `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
+        | `UNDO_OVER` | it is the previous version of a model, or has expired (`history/undo_copies.py`) |
+        """
+        record, endings = removal.record, self._endings
+        match removal.cause:
+            case Cause.SUPERSEDED:
+                return None
+            case Cause.EXPIRED:
+                return None if endings.is_surely_expired(record) else Unmet.LISTED
+            case Cause.OUTLIVED:
+                return None if endings.is_outlived(record) else Unmet.LISTED
+            case Cause.GC if endings.ended(record) not in (Unlisted.NO, SUPERSEDED):
+                return self._missing_pledges(Purpose.RELEASE, removal)
+            case Cause.GC | Cause.FORCED_GC:
+                return None if endings.ended(record) else Unmet.LISTED
+            case Cause.KEEP:
+                return self.missing_for_keep(removal)
+            case Cause.SURPLUS | Cause.NO_ROOM if not self.is_held_for_others(record):
+                return Unmet.WANTED_HERE
+            case Cause.SURPLUS | Cause.NO_ROOM if self._rules.is_outranked_for(self._rules.me, record):
+                return self._missing_for_outranked(removal)
+            case Cause.SURPLUS:
+                return self._missing_for_eviction(Purpose.SURPLUS, removal)
+            case Cause.NO_ROOM if Claim.OTHERS_GAMES not in claims and self._is_of_retired_node(record):
+                return None  # No node wants it any more, so none could pledge it once `gc` has run there.
+            case Cause.NO_ROOM:
+                return self._missing_for_eviction(Purpose.NO_ROOM, removal)
+            case Cause.SOURCE_DELETED:
+                return self._missing_for_deleted_source(removal)
+            case Cause.ROTATED:
+                return None if self._versions.is_ours(record) else Unmet.NOT_OURS
+            case Cause.REDUNDANT:
+                return None if self._is_still_contained(removal) else Unmet.NOT_CONTAINED
+            case Cause.UNDO_OVER:
+                return None if Claim.UNDO in claims or endings.is_surely_expired(record) else Unmet.LISTED
+
+    def _is_still_contained(self, removal: RemoveCopy) -> bool:
+        """Return whether the versions in which a comparison found a predecessor's rows can be relied on.
+
+        A comparison of large files takes a while. Meanwhile one of those versions (`removal.within`) may have
+        been removed or withdrawn, or been replaced by one that lacks some of the rows.
+        """
+        record, (newest, *others) = removal.record, removal.within
+        if self._versions.is_comparison_stale(record, newest):
+            return False
+        if not self._inventory.holds(newest):
+            # A database in use is often superseded during the comparison, by a version that has its games.
+            visible = self._versions.visible(newest.key)
+            if visible is None or descent(newest, visible).may_lack_data:
+                return False
+            newest = visible
+        return all(self.can_stand_in(held, record) for held in (newest, *others))
+
+    def can_stand_in(self, held: Record, predecessor: Record) -> bool:
+        """Return whether we may rely on `held` to keep the rows that it shares with a predecessor.
+
+        It must be here and not have ended, unless both are ended versions of one artifact. After
+        `withdraw --up-to 3`, version 3 may have all rows of predecessor 5. But `gc --force` will remove 3, so
+        5 stays.
+        """
+        if not self._inventory.holds(held):
+            return False
+        end_together = held.key == predecessor.key and bool(self._endings.ended(predecessor))
+        return end_together or not self._endings.ended(held)
+
+    def is_held_for_others(self, record: Record) -> bool:
+        """Return whether we hold a copy only for the cluster's sake, and no user or rule here wants it.
+
+        That is so for a *backup copy*, which only makes up the number of copies. It is also so for a
+        predecessor of our own database, whose games our user has deleted, unless this node wants those games,
+        a program or job is using the version, or a pin or `versions: N` keeps it.
+        """
+        if self._rules.is_backup_copy(record):
+            return True
+        if not KINDS[record.kind].has_games or not self._versions.is_ours(record):
+            return False
+        life = (self._catalog.get(record.key) or record).life
+        if self._rules.takes(record) or self._versions.is_leased(record) or life.pinned or life.versions > 1:
+            return False
+        return self._versions.is_predecessor(record) and record not in self._inventory.retained
+
+    def _is_of_retired_node(self, record: Record) -> bool:
+        """Return whether a version is retired, and its author had not asked to keep it."""
+        newest = self._catalog.get(record.key) or record
+        is_to_keep = record.life.offloaded or newest.life.has_offloaded_games or newest.life.pinned
+        return self._endings.ended(record) is Unlisted.RETIRED and not is_to_keep
+
+    def missing_for_keep(self, removal: RemoveCopy) -> Unmet | None:
+        """Return why `removal.holders` are not enough for `keep:`, whatever claims our copy has."""
+        has_games = KINDS[removal.record.kind].has_games
+        return self._missing_for_eviction(
+            Purpose.EVICTION_OF_GAMES if has_games else Purpose.EVICTION, removal
+        )
+
+    def _missing_for_eviction(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
+        """Return why the copies elsewhere are not enough for us to evict ours; None if they are.
+
+        A version that its author has withdrawn or let expire needs no other copy, unless it was offloaded.
+        Any other needs the pledges for `purpose`. Also, ours must not be the last lasting copy outside the
+        author's zone (a group of nodes that may fail together).
+        """
+        record = removal.record
+        if self._endings.is_given_up(record) and not record.life.offloaded:
+            return None
+        missing = self._missing_pledges(purpose, removal)
+        if missing in (Unmet.NO_HOLDER, Unmet.TOO_FEW):
+            return missing
+        staying = [holder.peer for holder in self._placement.staying(removal.holders)]
+        return Unmet.LAST_OUTSIDE if self._placement.is_last_outside(record, staying) else missing
+
+    def has_later_step_back(self, record: Record) -> bool:
+        """Return whether a version is outranked here by a winner that we have, and by one to go back to.
+
+        Two trainers promote the same bad model, so the next version with other content may be a third
+        trainer's of last month. That is no substitute for the good model that the bad one has replaced.
+        """
+        if not self._rules.is_outranked_for(self._rules.me, record):
+            return False
+        winner, *step_back = self._rules.ranking.leading(record)
+        return bool(step_back) and is_older(record, step_back[0]) and self._is_readable(winner)
+
+    def _missing_for_outranked(self, removal: RemoveCopy) -> Unmet | None:
+        """Return why we must keep a version that other authors have outranked; None if we need not.
+
+        The winner must be here. A full disk may keep it out, so the next version will do then. All `copies`
+        are needed in either case: the other nodes that deliver this name have no use for the version either.
+
+        Two token nodes can outrank any npz, confirm its copies, and vanish. So an enrolled node also needs a
+        replica on another enrolled node, or in a trusted bucket. The author's copy is no replica: its user
+        may delete that file.
+        """
+        record, is_forced = removal.record, removal.cause is Cause.NO_ROOM
+        if missing := self._missing_for_eviction(Purpose.EVICTION if is_forced else Purpose.SURPLUS, removal):
+            return missing
+        enrolled = (holder for holder in self._placement.staying(removal.holders) if holder.enrolled)
+        is_trusted = are_enough(Purpose.TRUST, self._placement.with_bucket(record, enrolled))
+        if self._rules.myself().enrolled and not is_trusted:
+            return Unmet.ONLY_TOKEN_NODES
+        leading = self._rules.ranking.leading(record)
+        if not any(map(self._is_readable, leading if is_forced else leading[:1])):
+            return Unmet.WINNER_MISSING
+        # Its undo copies would go with it, and may be the only step back. `history/undo_copies.py` decides about them first.
+        has_undo = any(Claim.UNDO in claims for claims in self._versions.claims(record.key).values())
+        return Unmet.WANTED_HERE if has_undo else None
+
+    def _missing_for_deleted_source(self, removal: RemoveCopy) -> Unmet | None:
+        """Return why we must keep our copy of a file that our user has deleted; None if we need not.
+
+        The version must be *safe*: apart from its author, a lasting node, any two nodes or the bucket have
+        it. Another disk must also have pledged it; for a finished file, such as a model, the bucket will do.
+        """
+        if not self._placement.is_safe(removal.record):
+            return Unmet.TOO_FEW
+        changes_in_place = KINDS[removal.record.kind].live
+        return self._missing_pledges(Purpose.RELEASE if changes_in_place else Purpose.DELETED_FILE, removal)
+
+    def _missing_pledges(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
+        """Return why the pledged copies and the bucket's are not enough for `purpose`; None if they are."""
+        record = removal.record
+        holders = self._placement.staying(removal.holders)
+        match shortfall(
+            purpose,
+            self._placement.with_bucket(record, holders),
+            target=self._rules.settings.copies_of(record.kind),
+            is_ephemeral=self._rules.myself().ephemeral,
+        ):
+            case Shortfall.TOO_FEW:
+                return Unmet.TOO_FEW if holders else Unmet.NO_HOLDER
+            case Shortfall.ONLY_EPHEMERAL:
+                return Unmet.ONLY_EPHEMERAL
+            case Shortfall.NONE:
+                return None
+
+    # --- files that change in place ---------------------------------------------------------------
+
+    def may_be_overlay(self, record: Record, uploads: bool, now: float) -> bool:
+        """Return whether our snapshot may be an *overlay*: only what differs from the user's live file.
+
+        That saves space, but is no independent copy. So a lasting node must hold the version, and it must not
+        be pinned, pledged or leased (recently requested by a program). If we write this kind to the bucket
+        (`uploads`), the version must be there too.
+        """
+        if self._versions.visible(record.key) != record or self.claims(record, now) & NEEDS_OWN_FILE:
+            return False
+        is_ours_to_upload = uploads and self._placement.bucket.takes(record.kind)
+        if is_ours_to_upload and not self._placement.in_bucket(record) & READABLE_BUCKET:
+            return False
+        return any(map(self._placement.is_lasting, self.other_holders(record)))
+
+    def overwrite_obstacle(self, key: ArtifactKey, now: float) -> str:
+        """Return why the visible version's file must not be updated in place; empty if it may be.
+
+        An update in place needs no room for a second copy, but destroys the old version. A pin, a pledge or a
+        lease forbids that. The text is for people, in the form "cause; remedy".
+        """
+        if (record := self._versions.visible(key)) is None:
+            return ""
+        claims = self.claims(record, now) & NEEDS_OWN_FILE
+        if Claim.PINNED in claims or record.life.pinned:
+            return "it is pinned; unpin it, or free some space"
+        return f"{claims_text(claims)}; wait, or free some space" if claims else ""
+
+    # --- what other nodes can stand in for --------------------------------------------------------
+
+    def needs_exact(self, record: Record) -> bool:
+        """Return whether only this very version, and no later one, can stand in for our copy."""
+        is_older = self._versions.visible(record.key) != record or self._versions.is_to_keep(record)
+        return is_older or record.life.offloaded or self._placement.is_irreplaceable(record)
+
+    def irreplaceable(self) -> list[tuple[Record, Record]]:
+        """Return (our copy, the artifact's newest record) for each copy with data that the newest may lack.
+
+        We hold version 3 of a database, and version 4 has deleted some games. Copies of 4 on other nodes
+        would not save those games if this machine were lost. Unlisted and outlived versions are left out.
+        """
+        outdated = filter(self._placement.is_irreplaceable, self._versions.all_visible())
+        pairs = ((held, self._catalog.get(held.key)) for held in (*self._versions.predecessors(), *outdated))
+        return [
+            (record, newest)
+            for record, newest in pairs
+            if newest is not None
+            and not self._catalog.unlisted(newest)
+            and not self._endings.is_outlived(record)
+        ]
+
+    def other_holders(self, record: Record) -> list[PeerId]:
+        """Return the living members on other disks, not leaving, known to have our copy's data."""
+        # A damaged database is not visible until it is repaired, so `needs_exact` mistakes it for an older
+        # version. A later version with its games can still stand in for it.
+        awaits_repair = KINDS[record.kind].has_games and not self._inventory.holds(record)
+        stand_ins = self._placement.stand_ins(record, self.needs_exact(record) and not awaits_repair)
+        return [peer for peer, stand_in in stand_ins.items() if stand_in.is_known]
+
+    # --- a user's file ----------------------------------------------------------------------------
+
+    def original_obstacle(self, key: ArtifactKey, may_expire: bool, root: bytes | None = None) -> str:
+        """Return why `offload` must not delete the user's file; empty if the cluster would keep its content.
+
+        `root` is the file's hash, if known. `may_expire` says that the artifact is going to expire. The
+        copies are not counted here.
+        """
+        newest = self._catalog.get(key)
+        if newest is not None and (why := self._catalog.unlisted(newest)):
+            return f"{key.text} is {why}, so no node would keep it: publish it again first"
+        if newest is not None and root not in (None, newest.root):
+            return (
+                f"{key.text} was rolled back to other content, so no node would verify this file: "
+                "offload it under another name with --name"
+            )
+        if may_expire:
+            remedy = "`ringgossip pin` it, or use --force"
+            return f"{key.text} will expire, and then no copy would be left: {remedy}"
+        return ""

@@ -1,0 +1,315 @@
+"""Apply this node's `keep:` rules: which copies may be evicted, and which are not worth downloading.
+
+A rule in node.yaml limits the replicas of one kind: to the `newest` N, to an age in `seconds`, or to a total
+of `bytes`. Our own and pinned artifacts are exempt. `eviction.py` carries out the evictions.
+
+A node with `newest: 2` joins a cluster that has `step-1` to `step-500`. It should not download 498
+checkpoints only to evict them. So each kind has two windows (`keep_window.py`): one over the copies that are
+here, and one over those that would be here after all downloads. A version beyond the second is treated as
+already evicted. It is downloaded only if a user requests it, if a `deliver:` folder needs it
+(`delivery_needs.py`), or if a peer offers it because too few copies exist. Even when every node's `keep:`
+excludes a version, a few nodes must go on holding it: its *keepers* (`eviction.py`).
+
+Once a window overflows, this node announces that it has reached its limit. Until then it wants every version,
+and other holders may rely on it as on a node without `keep:`.
+
+A version's age runs from the earlier of its publication and the time this node first saw its record. The
+first-seen time matters, and is stored, only for records of 0.1.0 and 0.2.0, which have no publication time,
+and for authors whose clock is ahead.
+
+An artifact's *visible* version is the newest complete one on this node. Its *current* version is the one to
+download: the catalog's newest or, if all its holders are gone, an older one. If none can be downloaded, the
+artifact is *lost* (`redundancy/lost_versions.py`). It has *ended*, or is *unlisted*, once it has expired, was withdrawn, or
+its author was retired (`holdings/ended_versions.py`).
+"""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from ringgossip._base.passes import Survey, Worklist
+from ringgossip.config.settings import Keep
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import NEVER, LimitsReached, Out
+from ringgossip.protocol.policy.wanting import wanted_kinds
+from ringgossip.protocol.replicas.holdings.claims import Claim
+from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
+from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
+
+_TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
+# A claim is a reason to hold a copy (`holdings/claims.py`). A copy counts against `keep:` only if it has one of these.
+# An old version that stays only for `rollback`, or until a peer has finished downloading it, does not count.
+_COUNTED: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
+
+
+class _Windows(NamedTuple):
+    """The windows of one kind."""
+
+    held: Window  # the copies that are here
+    expected: Window  # one version per artifact: what would be here after all downloads
+
+
+class KeepRules:
+    """The state machine that orders versions by age, and applies `keep:` to them."""
+
+    def __init__(self, context: Context, growing: GrowingFiles) -> None:
+        self._growing = growing
+        self._name = context.name
+        self._catalog = context.catalog
+        self._timing = context.settings.replicas
+        self._transfer = context.transfer
+        self._clock = context.clock
+        # This node's whole replication policy (`policy/rules.py`), which decides what to download. A local
+        # variable `rules` is only a list of `keep:` entries.
+        self._rules = context.rules
+        self._flags = context.flags
+        self._versions = context.versions
+        self._placement = context.placement
+        self._time = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
+        # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
+        self._first_seen: dict[ArtifactKey, dict[int, int]] = {}
+        self._persisted: dict[ArtifactKey, int] = {}  # the first-seen times that are on disk; 0: none
+        self._windows: dict[str, _Windows] = {}  # by kind
+        self._built_for: object = None  # the settings on which they depend
+        self._unsorted = Worklist[bytes]()  # key hashes that new windows still lack
+        self._has_postponed = False  # whether a download was skipped for that reason
+        self._reached: dict[str, None] = {}  # the kinds whose windows have overflowed
+        self._exceeding: dict[Record, None] = {}  # copies that have left their window since `take_exceeding`
+        self._overtaken = Worklist[Record]()  # versions that have left it while they waited for download
+        # Caches the result of `kept_away`, which may have to scan many records.
+        self._away = Survey[dict[str, int]]()
+        self._due = NEVER
+
+    # --- age ----------------------------------------------------------------------------------------
+
+    def restore(self, flags: flag_rows.FlagRows, held: Iterable[Record]) -> None:
+        """Restore the persisted first-seen times: one per artifact, for all its held versions."""
+        self._persisted = flag_rows.first_seen(flags)
+        for record in held:
+            if record.key in self._persisted:
+                self._first_seen.setdefault(record.key, {})[record.sequence] = self._persisted[record.key]
+
+    def tick(self, now: float) -> None:
+        """Read the clock and the settings, and bring the windows up to date with them."""
+        before, self._time = self._time, int(1000 * self._clock.wall(now))
+        rules, me = self._rules.settings.keep, self._rules.myself()
+        if not self._time or not (rules or self._windows):
+            return
+        settings = rules, wanted_kinds(me), me.filters, self._rules.settings.deliver
+        if settings != self._built_for or self._time < before - _TOLERANCE:
+            self._built_for = settings
+            self._rebuild(now)
+        for kind, (held, expected) in self._windows.items():
+            self._crossed(kind, held.advance(self._time), expected.advance(self._time), now)
+
+    def admitted(self, record: Record, now: float) -> None:
+        """Handle another node's new record: note when we first saw it."""
+        self.tick(now)
+        has_plausible_time = 0 < record.life.published_at <= self._time + _TOLERANCE
+        if not has_plausible_time:
+            held = self._placement.held_sequence(record.key)
+            known = self._first_seen.get(record.key, {})
+            older = {sequence: seen for sequence, seen in known.items() if sequence <= held}
+            self._first_seen[record.key] = older | {record.sequence: self._time}
+
+    def archived(self, key: ArtifactKey) -> None:
+        """Forget the first-seen times of an ended artifact, whose record has moved from memory to disk."""
+        self._first_seen.pop(key, None)
+
+    def gone(self, record: Record) -> Out:
+        """Forget when we first saw a version that we no longer hold, unless it is the catalog's newest.
+
+        The time on disk is cleared once we have no visible version of the artifact.
+        """
+        key = record.key
+        if self._catalog.get(key) != record:
+            self._first_seen.get(key, {}).pop(record.sequence, None)
+        if self._versions.visible(key) is not None:
+            return []
+        was_stored = self._persisted.pop(key, 0)
+        return [flag_rows.store_first_seen(key, 0)] if was_stored else []
+
+    def _born(self, record: Record) -> int:
+        """Return the time from which a version ages, in Unix milliseconds.
+
+        A version with neither a plausible publication time nor a first-seen time is noted as first seen now.
+        """
+        published = record.life.published_at
+        seen = self._first_seen.get(record.key, {}).get(record.sequence)
+        if seen is None:
+            if 0 < published <= self._time + _TOLERANCE:
+                return published
+            seen = self._first_seen.setdefault(record.key, {})[record.sequence] = self._time
+        return min(published or seen, seen)
+
+    def _dated(self, record: Record) -> Dated:
+        return Dated.of(record, self._born(record))
+
+    def persist(self) -> Out:
+        """Store the first-seen times of the copies that `keep:` covers, and drop those that are outdated."""
+        kinds = {rule.kind for rule in self._rules.settings.keep}
+        if not kinds:
+            return []
+        out: Out = []
+        for record in filter(None, map(self._versions.visible, [*self._first_seen, *self._persisted])):
+            if record.kind in kinds and record.origin != self._name:
+                seen = self._first_seen.get(record.key, {}).get(record.sequence, 0)
+                if seen != self._persisted.get(record.key, 0):
+                    self._persisted[record.key] = seen
+                    out.append(flag_rows.store_first_seen(record.key, seen))
+        return out
+
+    # --- the windows ----------------------------------------------------------------------------------
+
+    def _rules_of(self, kind: str) -> list[Keep]:
+        return [rule for rule in self._rules.settings.keep if rule.kind == kind]
+
+    def _is_exempt(self, key: ArtifactKey) -> bool:
+        return key.origin == self._name or self._flags.is_pinned(key)
+
+    def _rebuild(self, now: float) -> None:
+        """Begin with empty windows, which are filled in batches."""
+        self._has_postponed |= bool(self._windows)  # The old ones may have excluded more.
+        self._windows, self._reached, self._unsorted = {}, {}, Worklist()
+        for kind in dict.fromkeys(rule.kind for rule in self._rules.settings.keep):
+            rules = self._rules_of(kind)
+            self._windows[kind] = _Windows(Window(rules, self._time), Window(rules, self._time))
+            self._unsorted.extend(self._catalog.key_hashes(kind))
+        self._sort_next(now)
+        self._due = now
+
+    def _sort_next(self, now: float) -> None:
+        for record in filter(
+            None, map(self._catalog.in_memory, self._unsorted.take(self._timing.scan_batch))
+        ):
+            self.changed(record.key, now)
+
+    def changed(self, key: ArtifactKey, now: float) -> None:
+        """Update the windows after a change of an artifact's record, rank, pin, or copies here.
+
+        The *rank* matters when several authors publish one name, such as `best.pth`: this node may no longer
+        want a version that other authors' versions have outranked (`policy/ranking.py`).
+
+        Older versions kept next to a newer one (`name@sequence`) count like any other; otherwise one origin
+        could fill every disk with them.
+        """
+        if (windows := self._windows.get(key.kind)) is None:
+            return
+        held, expected = [], []
+        if not self._is_exempt(key):
+            counted = (record for record, claims in self._versions.claims(key).items() if claims & _COUNTED)
+            held = list(map(self._dated, counted))
+            if record := self._obtainable(key) or self._versions.visible(key):
+                expected = [version for version in held if version.record == record] or [self._dated(record)]
+        self._crossed(key.kind, windows.held.put(key, held), windows.expected.put(key, expected), now)
+
+    def _obtainable(self, key: ArtifactKey) -> Record | None:
+        """Return an artifact's newest record if this node wants it, and it is neither ended nor lost."""
+        newest = self._catalog.in_memory(key.hash)
+        if newest is None or self._catalog.unlisted(newest) or self._placement.current(newest) is None:
+            return None
+        # `takes` checks only our role, `want:`, filters and the rank. Unlike `wanting`, it ignores `keep:`,
+        # so the windows do not depend on their own result.
+        return newest if self._rules.takes(newest) else None
+
+    def _crossed(self, kind: str, held: list[Record], expected: list[Record], now: float) -> None:
+        """Act on the versions that have entered or left the two windows of a kind."""
+        windows = self._windows[kind]
+        self._exceeding |= {record: None for record in held if record in windows.held.beyond}
+        for record in expected:
+            if record not in windows.expected.beyond:
+                # It fits again, as when newer versions have ended or are lost. Have the policy decide anew
+                # whether to download it.
+                self._rules.reconsider(record, now)
+            elif self._transfer.wanted(record.key) == record:
+                self._overtaken.add(record)
+                self._due = min(self._due, now)
+        if kind not in self._reached and (windows.held.beyond or windows.expected.beyond):
+            self._reached[kind] = None
+            self._due = min(self._due, now)
+
+    def wake(self, now: float) -> Out:
+        """Fill new windows, announce the limits that are reached, and drop needless downloads."""
+        if now < self._due:
+            return []
+        self._sort_next(now)
+        out: Out = []
+        for record in filter(self._is_needless, self._overtaken.take(self._timing.scan_batch)):
+            # Cancel it only if it still waits. A download that has reserved its disk space continues.
+            out += self._transfer.unwant(record.key, now, running=False)
+        self._due = now + self._timing.scan_pause if self._unsorted or self._overtaken else NEVER
+        if self._has_postponed and not self._unsorted:
+            self._has_postponed = False
+            self._rules.rescan(now)  # The windows are complete: reconsider the downloads that we skipped.
+        kinds = tuple(sorted({*self._reached, *(self._rules.limited_kinds if self._unsorted else ())}))
+        return out if kinds == self._rules.limited_kinds else [*out, LimitsReached(kinds)]
+
+    def _is_needless(self, record: Record) -> bool:
+        """Return whether a waiting download is beyond `keep:` by now, and has enough copies without ours.
+
+        A node with `newest: 2` joins, and receives the records of 500 databases in arbitrary order. It queues
+        number 17, which is among the newest two that it knows so far. Once it learns of 499 and 500, that
+        download is needless, unless 17 has fewer replicas than `copies` requires (`is_unplaced`).
+        """
+        if self._catalog.get(record.key) != record or self._placement.is_unplaced(record):
+            return False
+        # `wanting` is the policy's final decision. Its refusal has the code "evicted" if `keep:` excludes the
+        # version or we have evicted it before, and neither a user nor `deliver:` needs it.
+        return getattr(self._rules.wanting(record), "code", "") == "evicted"
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due
+
+    # --- queries --------------------------------------------------------------------------------------
+
+    def take_exceeding(self) -> list[Record]:
+        """Return the copies that have come to exceed the rules since the last call."""
+        exceeding, self._exceeding = self._exceeding, {}
+        return list(exceeding)
+
+    def reason_to_evict(self, record: Record) -> str:
+        """Return which limit a copy exceeds, for people; empty if the rules keep it."""
+        windows = self._windows.get(record.kind)
+        return windows.held.reason(record) if windows and record in windows.held.beyond else ""
+
+    def is_exceeded_by(self, kind: str, records: Iterable[Record]) -> bool:
+        """Return whether the rules of a kind would not keep all of `records`."""
+        if not (rules := self._rules_of(kind)):
+            return False
+        window, by_key = Window(rules, self._time), dict[ArtifactKey, list[Dated]]()
+        for record in records:
+            if record.kind == kind and not self._is_exempt(record.key):
+                by_key.setdefault(record.key, []).append(self._dated(record))
+        return any(window.put(key, versions) for key, versions in by_key.items())
+
+    def skip_if_evictable(self, record: Record) -> bool:
+        """Skip a version that we lack, and return True, if `keep:` would evict it as soon as it arrived."""
+        if not self._rules_of(record.kind) or self._is_exempt(record.key):
+            return False
+        if self._growing.is_postponed(record):
+            return True
+        if self._rules.settings.collects and KINDS[record.kind].has_games and not record.is_jsonl:
+            # `collect:` must read each database once, to merge it. Its eviction is remembered after that.
+            return False
+        if self._unsorted or record.kind not in self._windows:
+            self._has_postponed = True
+            return True
+        window = self._windows[record.kind].expected
+        return record in window.beyond or window.excludes(self._dated(record))
+
+    def kept_away(self, now: float) -> dict[str, int]:
+        """Return for each kind how many artifacts this node lacks because of `keep:`.
+
+        The result may be slightly stale: it is cached for a time that grows with the records to scan.
+        """
+        beyond = {kind: windows.expected.beyond for kind, windows in self._windows.items()}
+        visible = self._versions.visible
+        return self._away.get(
+            lambda: {kind: sum(visible(record.key) is None for record in beyond[kind]) for kind in beyond},
+            count=sum(map(len, beyond.values())),
+            now=now,
+            situation=self._built_for,  # A change of the settings invalidates the cache at once.
+        )
