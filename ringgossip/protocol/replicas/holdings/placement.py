@@ -2,8 +2,8 @@
 
 A trainer publishes `step-100` under `copies: 2`. The placement rules select its *chosen* holders
 (`Rules.pullers`), which download it unasked. If copies are still missing, *repair* sends other peers an
-*offer*: an invitation to download it. This module supplies the counts and the peers; `required_copies.py` decides
-whether the copies are enough.
+*offer*: an invitation to download it. This module supplies the counts and the peers; `required_copies.py`
+decides whether the copies are enough.
 
 Not all copies are equal:
 
@@ -19,8 +19,8 @@ number, and `root` the hash of the content. Messages name a version by its *entr
 sequence and root. An artifact's *visible* version is the newest complete one on this node.
 """
 
-from collections.abc import Callable, Hashable, Iterable, Iterator
-from itertools import chain, filterfalse
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator
+from itertools import chain
 from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
@@ -54,6 +54,7 @@ from ringgossip.protocol.replicas.holdings.required_copies import (
 from ringgossip.wire.messages import News, Offer
 
 _MAX_DECLINED: Final = 10_000
+_DRAW_BITS: Final = 16  # random bits with which `offer_outside` draws its receiver
 
 
 class StandIn(NamedTuple):
@@ -117,7 +118,7 @@ class Placement:
 
         It is not lost if its author is running, but is refused for its old release: an upgrade restores it.
         """
-        has_no_version = self.fallbacks.get(key, key) is None  # The default only has to differ from None.
+        has_no_version = key in self.fallbacks and self.fallbacks[key] is None
         return has_no_version and not self._membership.is_running_refused(key.origin)
 
     def is_of_last_whole_save(self, record: Record) -> bool:
@@ -126,12 +127,21 @@ class Placement:
         A *save* is the files that a program wrote together. A trainer overwrites `model` and `optimizer`, and
         vanishes when only `model` was sent. Only the previous `model` then fits the surviving `optimizer`.
         """
-        kind_and_author = record.key[:2]
-        lost = (key.name for key in self.fallbacks if key[:2] == kind_and_author and key != record.key)
-        if (first := next(lost, None)) is None or (later := self._in_next_save(record)) is None:
+        lost_names = self._names_lost_beside(record.key)
+        first_lost = next(lost_names, None)
+        if first_lost is None:
             return False
-        save = self.save_of(later)
-        return any(name in save.files or name in save.missing for name in chain([first], lost))
+        successor = self._successor_in_next_save(record)
+        if successor is None:
+            return False
+        save = self.save_of(successor)
+        return any(name in save.files or name in save.missing for name in chain([first_lost], lost_names))
+
+    def _names_lost_beside(self, key: ArtifactKey) -> Iterator[str]:
+        """Yield the other names of this kind and author whose newest version no live member holds."""
+        for lost in self.fallbacks:
+            if lost.kind == key.kind and lost.origin == key.origin and lost.name != key.name:
+                yield lost.name
 
     def maybe_of_last_whole_save(self, records: Iterable[Record]) -> Iterator[Record]:
         """Yield the older versions that readers may need, because the next save may have lost a file.
@@ -139,27 +149,37 @@ class Placement:
         That is so if another file of that save has no known living holder, and is not in the bucket. Unlike
         `is_of_last_whole_save`, this errs toward yes: just after our start, no holder has reported yet.
         """
-        unheld: dict[Record, list[str]] = {}  # for each file of a save, those of its files without a holder
+        unheld: dict[Record, list[str]] = {}  # a file of a save -> the names in that save without a holder
         for record in records:
-            if (later := self._in_next_save(record)) is None:
+            successor = self._successor_in_next_save(record)
+            if successor is None:
                 continue
-            if later not in unheld:
-                save = self.save_of(later)
-                keys = (record.key._replace(name=name) for name in (*save.files, *save.missing))
-                listed = filterfalse(self._catalog.unlisted, filter(None, map(self._catalog.get, keys)))
-                names = [
-                    file.name
-                    for file in listed
-                    if not (self.living(self.holders(file)) or self.bucket.serves(file))
-                ]
-                unheld |= dict.fromkeys(save.files.values(), names)
-            if any(name != record.name for name in unheld[later]):
+            if successor not in unheld:
+                save = self.save_of(successor)
+                unheld |= dict.fromkeys(save.files.values(), self._names_without_holder(save, record.key))
+            if any(name != record.name for name in unheld[successor]):
                 yield record
 
-    def _in_next_save(self, record: Record) -> Record | None:
+    def _names_without_holder(self, save: Members, key: ArtifactKey) -> list[str]:
+        """Return the listed names of a save whose newest version is on no live node and not in the bucket.
+
+        `key` is that of any file of the save, and supplies the kind and the author.
+        """
+        names = []
+        for name in (*save.files, *save.missing):
+            newest = self._catalog.get(key._replace(name=name))
+            if newest is None or self._catalog.unlisted(newest):
+                continue
+            if not self.living(self.holders(newest)) and not self.bucket.serves(newest):
+                names.append(newest.name)
+        return names
+
+    def _successor_in_next_save(self, record: Record) -> Record | None:
         """Return the visible version that replaced `record`, if `record` was saved along with other files."""
         visible = self._versions.visible(record.key)
-        return visible if visible != record and record.life.partners else None
+        if visible == record or not record.life.partners:
+            return None
+        return visible
 
     def save_of(self, record: Record) -> Members:
         """Return the members of a version's save, among the records that this peer knows."""
@@ -175,9 +195,13 @@ class Placement:
 
     def staying(self, peers: Iterable[PeerId]) -> list[Candidate]:
         """Return those of these peers that we may rely on: alive, not leaving, and on another disk."""
-        mine = self._rules.myself().place
-        candidates = filter(None, map(self._rules.candidate, self.living(peers)))
-        return [member for member in candidates if not member.leaving and member.place != mine]
+        our_domain = self._rules.myself().place
+        members = self._known_members(self.living(peers))
+        return [member for member in members if not member.leaving and member.place != our_domain]
+
+    def _known_members(self, peers: Iterable[PeerId]) -> Iterator[Candidate]:
+        """Look these peers up one by one, and skip the unknown ones."""
+        return filter(None, map(self._rules.candidate, peers))
 
     def stand_ins(self, record: Record, is_exact: bool) -> dict[PeerId, StandIn]:
         """Return the staying members whose copies could stand in for ours, each with the pledge to request.
@@ -199,21 +223,28 @@ class Placement:
 
         An *extract* has only the rows that the peer's later versions lack, so the peer still has every row.
         """
-        extracts = self._catalog.rivals(record.kind, extract_name(record)) if record.kind == "games" else ()
-        listed = (extract for extract in extracts if not self._catalog.unlisted(extract))
-        return [extract.signer for extract in listed if self._replica_map.has_copy(extract.signer, extract)]
+        if record.kind != "games":
+            return []
+        peers = []
+        for extract in self._catalog.rivals(record.kind, extract_name(record)):
+            if not self._catalog.unlisted(extract) and self._replica_map.has_copy(extract.signer, extract):
+                peers.append(extract.signer)
+        return peers
 
     def own_extract(self, entry: bytes) -> Record | None:
         """Return our extract of the version that an entry names, if we also hold a later version."""
         later = self.held_version(entry)
         if later is None:
             return None
-        key = ArtifactKey(later.kind, self._name, extract_name_for(later.key, *version_of(entry)))
+        sequence, root = version_of(entry)
+        key = ArtifactKey(later.kind, self._name, extract_name_for(later.key, sequence, root))
         extract = self._versions.visible(key)
         if extract is None or self._catalog.is_unlisted(key):
             return None
         # An extract from our previous data folder complements the versions that were there, not those here.
-        return extract if self._versions.is_ours(extract) else None
+        if not self._versions.is_ours(extract):
+            return None
+        return extract
 
     def _stand_ins_for_games(self, record: Record) -> dict[PeerId, StandIn]:
         """Return `stand_ins` for a file of games, whose later versions may lack some of its rows.
@@ -221,35 +252,42 @@ class Placement:
         We hold version 5, and a peer holds 8. If the record of 8 shows that it has all games of 5, we request
         a pledge of 8. If we lack that record, we send the record of 5, and the peer compares the two itself.
         """
-        known = (record, self._catalog.get(record.key) or record, *self._older(record.key))
-        same_or_newer = (later for later in known if later.sequence >= record.sequence)
-        continuing = {later.root for later in same_or_newer if descent(record, later) is Descent.CONTINUES}
+        newest = self._catalog.get(record.key) or record
+        known_records = (record, newest, *self._older(record.key))
+        continuing_roots = {
+            later.root
+            for later in known_records
+            if later.sequence >= record.sequence and descent(record, later) is Descent.CONTINUES
+        }
         sure: dict[PeerId, StandIn] = {}
         unsure: dict[PeerId, StandIn] = {}
         for entry, peers in sorted(self._replica_map.versions_of(record.key.hash).items()):
             sequence, root = version_of(entry)
             holders = [holder.peer for holder in self.staying(peers)]
-            if root in continuing:
-                sure |= dict.fromkeys(holders, StandIn(entry, is_exact=True, records=(record.packed,)))
-            elif sequence > record.sequence and entry not in map(entry_of, known):
-                unsure |= dict.fromkeys(
-                    holders,
-                    StandIn(entry_of(record), is_exact=True, records=(record.packed,), is_known=False),
-                )
-        return unsure | sure
+            if root in continuing_roots:
+                stand_in = StandIn(entry, is_exact=True, records=(record.packed,))
+                sure |= dict.fromkeys(holders, stand_in)
+            elif sequence > record.sequence and entry not in map(entry_of, known_records):
+                stand_in = StandIn(entry_of(record), is_exact=True, records=(record.packed,), is_known=False)
+                unsure |= dict.fromkeys(holders, stand_in)
+        return unsure | sure  # For a peer that holds a version of each sort, the sure one wins.
 
     def incumbents(self, record: Record) -> Incumbents:
         """Return (node, its highest sequence) for each holder of any version of the artifact, us included."""
-        held = self._replica_map.latest_held(record.key.hash)
-        if ours := self.held_sequence(record.key):
-            held[self._me] = ours
-        return tuple(held.items())
+        sequences = self._replica_map.latest_held(record.key.hash)
+        our_sequence = self.held_sequence(record.key)
+        if our_sequence:
+            sequences[self._me] = our_sequence
+        return tuple(sequences.items())
 
     def keys_of(self, peer: PeerId) -> list[bytes]:
         """Return the key hashes of the artifacts that a member has published or holds."""
+        key_hashes: list[bytes] = []
         certificate = self._catalog.certificate(peer)
-        authored = () if certificate is None else self._catalog.authored(certificate.name)
-        return [*authored, *map(key_hash_of, self._replica_map.held_by(peer))]
+        if certificate is not None:
+            key_hashes.extend(self._catalog.authored(certificate.name))
+        key_hashes.extend(map(key_hash_of, self._replica_map.held_by(peer)))
+        return key_hashes
 
     def is_unplaced(self, newest: Record) -> bool:
         """Return whether we lack a listed version that has fewer replicas than `copies`, and is not lost."""
@@ -259,7 +297,8 @@ class Placement:
         if self._catalog.unlisted(newest):
             return False
         holders = self.staying(peer for peer in self._replica_map.confirmed(current) if peer != newest.signer)
-        return len({holder.place for holder in holders}) < self._rules.settings.copies_of(newest.kind)
+        domains = {holder.place for holder in holders}
+        return len(domains) < self._rules.settings.copies_of(newest.kind)
 
     def held_sequence(self, key: ArtifactKey) -> int:
         """Return the sequence of the newest version held here; 0 if there is none."""
@@ -268,9 +307,14 @@ class Placement:
 
     def held_version(self, entry: bytes) -> Record | None:
         """Return our own visible copy of the version that an entry names, or of a later one."""
-        record = self._catalog.with_key_hash(key_hash_of(entry))
-        held = None if record is None else self._versions.visible(record.key)
-        return held if held is not None and held.sequence >= version_of(entry)[0] else None
+        newest = self._catalog.with_key_hash(key_hash_of(entry))
+        if newest is None:
+            return None
+        held = self._versions.visible(newest.key)
+        if held is None:
+            return None
+        sequence, _ = version_of(entry)
+        return held if held.sequence >= sequence else None
 
     def is_irreplaceable(self, record: Record) -> bool:
         """Return whether the later versions of an artifact may lack data that this one has."""
@@ -281,8 +325,9 @@ class Placement:
 
     def confirmed(self, record: Record) -> list[PeerId]:
         """Return the other peers that hold this version, or a later one that has its data."""
-        exact = self.is_irreplaceable(record)
-        return self._replica_map.holders(record) if exact else self._replica_map.confirmed(record)
+        if self.is_irreplaceable(record):
+            return self._replica_map.holders(record)
+        return self._replica_map.confirmed(record)
 
     def in_bucket(self, record: Record) -> Holder:
         """Return the evidence that the bucket has this version, or a later one that has its data."""
@@ -291,37 +336,41 @@ class Placement:
     def holders(self, record: Record) -> list[PeerId]:
         """Like `confirmed`, including this peer."""
         holders = [peer for peer in self.confirmed(record) if peer != self._me]
-        return [*holders, self._me] if self.held_sequence(record.key) >= record.sequence else holders
+        if self.held_sequence(record.key) >= record.sequence:
+            holders.append(self._me)
+        return holders
 
     def rollback_sources(self, record: Record) -> list[PeerId]:
         """Return the peers that can serve a *rollback*, which republishes content that they still hold."""
         source = source_of(record)
-        reader = None if source is None else self._rules.reader(record.signer)
-        if source is None or (reader is not None and not reader.may_read(*source)):
+        if source is None:
+            return []
+        reader = self._rules.reader(record.signer)
+        if reader is not None and not reader.may_read(*source):
             return []  # Holders reuse their content only if the rollback's signer is allowed to read it.
         return self._replica_map.rollback_sources(record)
 
     def sources(self, record: Record) -> list[PeerId]:
         """Return the other peers that may serve this exact version: its known holders and its origin."""
-        known = self._replica_map.holders(record)
-        known += [peer for peer in self.rollback_sources(record) if peer not in known]
-        origin = self._membership.peer_named(record.origin)
-        if origin is not None and origin not in known:
-            known.append(origin)
-        return [peer for peer in known if peer != self._me]
+        sources = self._replica_map.holders(record)
+        sources += [peer for peer in self.rollback_sources(record) if peer not in sources]
+        author = self._membership.peer_named(record.origin)
+        if author is not None and author not in sources:
+            sources.append(author)
+        return [peer for peer in sources if peer != self._me]
 
     # --- counting copies --------------------------------------------------------------------------
 
     def on_nodes(self, record: Record, holders: Iterable[Candidate], *, as_ours: bool = False) -> list[Copy]:
         """Describe the copies that these members have of a version; `as_ours`, as if we were its author."""
-        origin = self._rules.myself() if as_ours else self._origin(record)
-        return [Copy(holder.place, _as_holder(holder, origin, record)) for holder in holders]
+        author = self._rules.myself() if as_ours else self._author_of(record)
+        return [Copy(holder.place, _as_holder(holder, author, record)) for holder in holders]
 
     def with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
         """Like `on_nodes`, with the bucket's copy."""
         return [*self.on_nodes(record, holders), Copy(BUCKET, self.in_bucket(record))]
 
-    def _places(self, record: Record) -> set[Hashable]:
+    def _other_domains(self, record: Record) -> set[Hashable]:
         """Return the other failure domains whose copies count for repair."""
         alive = self._membership.alive()
         # Count a recently lost peer too: it usually comes back.
@@ -330,18 +379,21 @@ class Placement:
             for peer in self._replica_map.confirmed(record)
             if peer in alive or self._rules.is_remembered(peer)
         )
-        copies = self.on_nodes(record, filter(None, map(self._rules.candidate, peers)))
+        copies = self.on_nodes(record, self._known_members(peers))
         if self.bucket.has(record):
             copies.append(Copy(BUCKET, Holder.BUCKET_LISTED))
         return useful_domains(Purpose.REPAIR, copies) - {self._rules.myself().place}
 
-    def _origin(self, record: Record) -> Candidate | None:
-        home = self._membership.peer_named(record.origin)
-        return None if home is None else self._rules.candidate(home)
+    def _author_of(self, record: Record) -> Candidate | None:
+        """Return the member that has the name of a version's author; None if no such member is known."""
+        author = self._membership.peer_named(record.origin)
+        if author is None:
+            return None
+        return self._rules.candidate(author)
 
     def copies(self, record: Record) -> int:
         """Return the number of other failure domains that hold this or a later version."""
-        return len(self._places(record))
+        return len(self._other_domains(record))
 
     def awaited_copies(self, record: Record) -> int:
         """Return the number of awaited holders that `copies` leaves out.
@@ -349,7 +401,8 @@ class Placement:
         An *awaited* holder is offline but expected back, as in a reboot, so its copy is not replaced yet.
         `copies` counts it only during a grace period (`is_remembered`).
         """
-        return sum(not self._rules.is_remembered(peer) for peer in self._rules.awaited(record))
+        uncounted = [peer for peer in self._rules.awaited(record) if not self._rules.is_remembered(peer)]
+        return len(uncounted)
 
     def is_lasting(self, peer: PeerId) -> bool:
         """Return whether a member is known and not ephemeral."""
@@ -360,7 +413,7 @@ class Placement:
         """Return whether the announced copies of a version are enough for it to replace something else.
 
         An author must not expire `step-100` while `step-200` could still be lost with its machine. `purpose`
-        selects the row of `copies.NEEDS` that says how many copies are enough.
+        selects the row of `required_copies.NEEDS` that says how many copies are enough.
         """
         holders = self.staying(self.confirmed(record))
         holds_replica = record.origin != self._name and self.held_sequence(record.key) >= record.sequence
@@ -388,21 +441,26 @@ class Placement:
         """
         if not KINDS[record.kind].live:
             return False
-        return any(map(self.is_lasting, self.living(self.holders(self.current(record) or record))))
+        live_holders = self.living(self._holders_of_current(record))
+        return any(map(self.is_lasting, live_holders))
+
+    def _holders_of_current(self, newest: Record) -> list[PeerId]:
+        """Return the holders of the artifact's fallback version if it has one, and else those of `newest`."""
+        return self.holders(self.current(newest) or newest)
 
     def is_spared(self, peer: PeerId, record: Record) -> bool:
         """Return whether a chosen holder need not get a copy: it is a spot without one, and `skips_spots`."""
         if not self._is_spot(peer, record.kind) or not self.skips_spots(record):
             return False
-        return peer not in self.holders(self.current(record) or record)
+        return peer not in self._holders_of_current(record)
 
     def attainable(self, record: Record) -> int:
         """Return how many of the wanted copies are possible with the members that are alive now."""
-        places = self._places(record)
-        places.update(receiver.place for receiver in self.receivers(record))
+        domains = self._other_domains(record)
+        domains.update(receiver.place for receiver in self.receivers(record))
         if self.bucket.takes(record.kind) or self.bucket.serves(record):
-            places.add(BUCKET)
-        return min(self.wanted(record), len(places))
+            domains.add(BUCKET)
+        return min(self.wanted(record), len(domains))
 
     def knows_others(self) -> bool:
         """Return whether any other member is known, alive or not."""
@@ -410,35 +468,46 @@ class Placement:
 
     def max_copies(self, kind: str) -> int:
         """Return how many other failure domains could hold a copy if all lasting members were alive."""
-        me, places = self._rules.myself(), dict[object, None]()
+        me = self._rules.myself()
+        domains: set[Hashable] = set()
         for member in self._membership.members():
-            candidate = None if member.peer == self._me else self._rules.candidate(member.peer)
-            gone = not member.is_live
-            if candidate is None or (gone and (candidate.ephemeral or self._catalog.retired(member.name))):
+            if member.peer == self._me:
+                continue
+            candidate = self._rules.candidate(member.peer)
+            if candidate is None:
+                continue
+            is_gone_for_good = not member.is_live and (
+                candidate.ephemeral or self._catalog.retired(member.name)
+            )
+            if is_gone_for_good:
                 continue
             if candidate.reader is not None and not candidate.reader.may_read_kind(kind):
                 continue
             verdict = may_push(me, candidate, kind)
             # A peer with a full disk counts, so its missing copy is reported. One barred by a rule does not.
-            if verdict or (isinstance(verdict, No) and verdict.code == "disk"):
-                places[candidate.place] = None
-        return len(places) + self.bucket.takes(kind)
+            is_disk_full = isinstance(verdict, No) and verdict.code == "disk"
+            if verdict or is_disk_full:
+                domains.add(candidate.place)
+        if self.bucket.takes(kind):
+            return len(domains) + 1
+        return len(domains)
 
     def is_last_outside(self, record: Record, holders: Iterable[PeerId]) -> bool:
         """Return whether ours is the only lasting copy outside the author's zone, given the other holders."""
         me = self._rules.myself()
         if not me.zone or me.ephemeral or not self._rules.settings.copies_of(record.kind):
             return False
-        others = [member for member in map(self._rules.candidate, holders) if member is not None]
-        zone = self._home_zone(record, others)
-        return me.is_outside(zone) and not any(
-            member.is_outside(zone) and not member.ephemeral for member in others
-        )
+        others = list(self._known_members(holders))
+        author_zone = self._author_zone(record, others)
+        if not me.is_outside(author_zone):
+            return False
+        return not any(member.is_outside(author_zone) and not member.ephemeral for member in others)
 
-    def _home_zone(self, record: Record, others: Iterable[Candidate]) -> str:
+    def _author_zone(self, record: Record, others: Iterable[Candidate]) -> str:
         """Return the author's zone, given the other holders."""
-        if (origin := self._origin(record)) is not None:
-            return origin.zone
+        author = self._author_of(record)
+        if author is not None:
+            return author.zone
         # The author is long gone, and its zone forgotten. Assume the zone that all other holders are in.
         zones = {member.zone for member in others if member.zone and not member.ephemeral}
         return zones.pop() if len(zones) == 1 else ""
@@ -448,22 +517,22 @@ class Placement:
 
         The chosen holders come first.
         """
-        me, copies = self._rules.myself(), self._rules.settings.copies_of(record.kind)
+        me = self._rules.myself()
+        copies = self._rules.settings.copies_of(record.kind)
         if not me.zone or not copies or self._catalog.is_unlisted(record.key):
             return []
         others = self.staying(self.confirmed(record))
-        zone = self._home_zone(record, others)
-        outside = (member for member in others if member.is_outside(zone))
-        # Another copy will do if it is as durable as ours: any if we are ephemeral, else a lasting one.
-        is_covered = any(me.ephemeral or not member.ephemeral for member in outside)
-        if not me.is_outside(zone) or is_covered:
+        author_zone = self._author_zone(record, others)
+        if not me.is_outside(author_zone):
             return []
+        for holder in others:
+            is_as_durable_as_ours = me.ephemeral or not holder.ephemeral
+            if is_as_durable_as_ours and holder.is_outside(author_zone):
+                return []
         lasting = self.staying(member.peer for member in self.receivers(record) if not member.ephemeral)
         chosen = self._rules.pullers(record)
-        return sorted(
-            (member.peer for member in lasting if member.is_outside(zone)),
-            key=lambda peer: peer not in chosen,
-        )
+        outside = [member.peer for member in lasting if member.is_outside(author_zone)]
+        return sorted(outside, key=lambda peer: peer not in chosen)
 
     def is_responsible_for(self, record: Record) -> bool:
         """Return whether this peer is responsible for repairing this version's copy count.
@@ -472,49 +541,59 @@ class Placement:
         id is. Only the current version of a listed artifact is repaired.
         """
         newest = self._catalog.get(record.key)
-        if newest is None or self._versions.visible(record.key) != record or self.current(newest) != record:
+        if newest is None or self._versions.visible(record.key) != record:
             return False
-        if self._catalog.unlisted(newest):
+        if self.current(newest) != record or self._catalog.unlisted(newest):
             return False
         if record.origin == self._name:
             return True
         alive = self._membership.alive()
-        origin = self._membership.peer_named(record.origin)
-        if record == newest and origin is not None and origin in alive and self._may_hold(origin, record):
+        if record == newest and self._author_may_hold(record, alive):
             return False
         others = [peer for peer in self._replica_map.confirmed(record) if peer in alive and peer != self._me]
         return all(self._me < peer for peer in others)
 
-    def _may_hold(self, origin: PeerId, record: Record) -> bool:
-        """Return whether an author may still have its version: it says so, or we have no link to know."""
-        return not self._dialing.linked(origin) or self._replica_map.has_copy(origin, record)
+    def _author_may_hold(self, record: Record, alive: Container[PeerId]) -> bool:
+        """Return whether a version's author is alive, and may still have that version."""
+        author = self._membership.peer_named(record.origin)
+        if author is None or author not in alive:
+            return False
+        if not self._dialing.linked(author):
+            return True  # Without a link we cannot know.
+        return self._replica_map.has_copy(author, record)
 
     # --- offers -----------------------------------------------------------------------------------
 
     def receivers(self, record: Record) -> list[Candidate]:
         """Return the live peers that we may push this version to, whether or not they already hold it."""
         me = self._rules.myself()
-        found, archived = [], not self.draining and self.skips_spots(record)
+        skips_spots = not self.draining and self.skips_spots(record)
+        receivers = []
         for peer in self._membership.alive():
-            candidate = None if peer == self._me else self._rules.candidate(peer)
+            if peer == self._me:
+                continue
+            candidate = self._rules.candidate(peer)
             if candidate is None or candidate.name == record.origin:
                 continue
-            if archived and is_spot(candidate, record.kind):
+            if skips_spots and is_spot(candidate, record.kind):
                 continue
-            barred = candidate.reader is not None and not candidate.reader.may_read(*record.key)
-            if not barred and may_push(me, candidate, record.kind):
-                found.append(candidate)
-        return found
+            if candidate.reader is not None and not candidate.reader.may_read(*record.key):
+                continue
+            if may_push(me, candidate, record.kind):
+                receivers.append(candidate)
+        return receivers
 
     def last_resort(self, record: Record) -> Candidate | None:
         """Return the author of an offloaded version, if it would take that back as a backup copy.
 
         To *offload* a version, the author deleted its file, and relied on the cluster to keep it.
         """
-        author = self._origin(record)
-        if author is None or not record.life.offloaded or not self.staying([author.peer]):
+        author = self._author_of(record)
+        if author is None or not record.life.offloaded:
             return None
-        return author if may_push(self._rules.myself(), author, record.kind) else None
+        if self.staying([author.peer]) and may_push(self._rules.myself(), author, record.kind):
+            return author
+        return None
 
     def offer_to_skipped(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the nodes that repair skips, because a caller waits for `copies`.
@@ -529,8 +608,9 @@ class Placement:
         untried = (peer for peer in alive if peer not in tried)
         skipped = [peer for peer in untried if peer not in pullers or self._is_spot(peer, record.kind)]
         out: Out = []
-        shortfall = copies - (len(alive) - len(skipped))
-        for peer in skipped[: max(0, shortfall)]:
+        expected_copies = len(alive) - len(skipped)
+        shortfall = max(0, copies - expected_copies)
+        for peer in skipped[:shortfall]:
             tried[peer] = None
             out += self.offer_to(peer, record, insist=True)
         return out
@@ -540,34 +620,38 @@ class Placement:
 
         Empty if that copy exists, is not wanted, or is another peer's responsibility.
         """
-        origin = self._origin(record)
-        if origin is None or not origin.zone or not self._rules.settings.copies_of(record.kind):
+        author = self._author_of(record)
+        if author is None or not author.zone or not self._rules.settings.copies_of(record.kind):
             return []
-        alive = self._membership.alive()
-        holders = [peer for peer in self.holders(record) if peer in alive or self._rules.is_remembered(peer)]
-        holders += self._rules.awaited(record)
-        if any(
-            member is not None and member.is_outside(origin.zone)
-            for member in map(self._rules.candidate, holders)
-        ):
+        if self._has_copy_outside(record, author.zone):
             return []
         if self._rules.plan(record.kind).interval == NEVER or not self.is_responsible_for(record):
             return []
-        if self._rules.census_of(record).is_confined(origin.zone):
+        if self._rules.census_of(record).is_confined(author.zone):
             return []  # Spares a cluster with one zone the search below, for every version in every cycle.
         return [
             member.peer
             for member in self.receivers(record)
-            if member.is_outside(origin.zone) and not member.ephemeral
+            if member.is_outside(author.zone) and not member.ephemeral
         ]
+
+    def _has_copy_outside(self, record: Record, zone: str) -> bool:
+        """Return whether a holder outside `zone` is alive, only recently lost, or expected back."""
+        alive = self._membership.alive()
+        holders = [peer for peer in self.holders(record) if peer in alive or self._rules.is_remembered(peer)]
+        holders += self._rules.awaited(record)
+        return any(member.is_outside(zone) for member in self._known_members(holders))
 
     def offer_outside(self, record: Record, insist: bool) -> Out:
         """Offer a version to one of `outside_receivers`, preferring a chosen holder unless `insist`."""
-        pool, chosen = self.outside_receivers(record), self._rules.pullers(record)
-        if not pool:
+        receivers = self.outside_receivers(record)
+        chosen = self._rules.pullers(record)
+        if not receivers:
             return []
-        pool = [peer for peer in pool if insist or peer in chosen] or pool
-        peer = pool[self._rng.getrandbits(16) % len(pool)]
+        chosen_receivers = [peer for peer in receivers if peer in chosen]
+        if chosen_receivers and not insist:
+            receivers = chosen_receivers
+        peer = receivers[self._rng.getrandbits(_DRAW_BITS) % len(receivers)]
         return self.offer_to(peer, record, insist=peer not in chosen)
 
     def offer_to(
@@ -598,33 +682,46 @@ class Placement:
         `insist`: also offer it to peers that the placement rules did not choose, at high priority.
         `linked`: offer it only to peers with an open link, which can download it immediately.
         """
-        places, chosen = self._places(record), self._rules.pullers(record)
-        pool = {
-            candidate.peer: candidate
-            for candidate in self.receivers(record)
-            if candidate.peer not in tried
-            and candidate.place not in places
-            and (insist or candidate.peer in chosen)
-            and (self._dialing.linked(candidate.peer) or not linked)
-        }
-        priority = "normal" if not insist else "critical" if self.draining else "high"
+        covered_domains = self._other_domains(record)
+        chosen = self._rules.pullers(record)
+        pool: dict[PeerId, Candidate] = {}
+        for receiver in self.receivers(record):
+            if receiver.peer in tried or receiver.place in covered_domains:
+                continue
+            if not insist and receiver.peer not in chosen:
+                continue
+            if linked and not self._dialing.linked(receiver.peer):
+                continue
+            pool[receiver.peer] = receiver
+
+        priority = self._offer_priority(insist)
         out: Out = []
-        order = self.in_order_of_offers(record, pool.values())
-        if not insist and (census := self._rules.census_beyond_keep(record)).releasing:
-            # The next cycle must choose the same node, which may still be downloading.
-            order = [
-                member.peer for member in census.rank_holders(record.key.hash, record.origin, pool.values())
-            ]
-        for peer in order:
+        for peer in self._rank_receivers(record, pool.values(), insist):
             if count <= 0:
                 break
-            if pool[peer].place in places:
-                continue
-            places.add(pool[peer].place)
+            if pool[peer].place in covered_domains:
+                continue  # A node that shares its disk has just got an offer.
+            covered_domains.add(pool[peer].place)
             tried[peer] = None
             count -= 1
             out += self.offer_to(peer, record, insist, priority, backup)
         return out
+
+    def _offer_priority(self, insist: bool) -> str:
+        if not insist:
+            return "normal"
+        return "critical" if self.draining else "high"
+
+    def _rank_receivers(self, record: Record, receivers: Collection[Candidate], insist: bool) -> list[PeerId]:
+        """Return the receivers in the order in which `offer` tries them."""
+        drawn_order = self.in_order_of_offers(record, receivers)
+        if insist:
+            return drawn_order
+        census = self._rules.census_beyond_keep(record)
+        if not census.releasing:
+            return drawn_order
+        # Use a fixed order: the next cycle must choose the same node, which may still be downloading.
+        return [member.peer for member in census.rank_holders(record.key.hash, record.origin, receivers)]
 
     def had_no_room(self, key: ArtifactKey, peer: PeerId) -> None:
         """Note that a peer declined an offer for its size, so that others get the next ones."""
@@ -636,6 +733,7 @@ class Placement:
         chosen = self._rules.pullers(record)
 
         def drawbacks(peer: PeerId) -> tuple[bool, ...]:
+            """Return the sort key: what speaks against this receiver, the gravest first."""
             member = pool[peer]
             return (
                 (record.key, peer) in self._declined,
@@ -648,13 +746,17 @@ class Placement:
             )
 
         weights = {peer: push_weight(member).value for peer, member in pool.items()}
-        return sorted(sample(weights, len(pool), self._rng), key=drawbacks)
+        shuffled = sample(weights, len(pool), self._rng)
+        return sorted(shuffled, key=drawbacks)
 
 
-def _as_holder(member: Candidate, origin: Candidate | None, record: Record) -> Holder:
-    """Classify a holder for the table in `required_copies.py`. One that shares the author's disk counts as author."""
-    if origin is not None and member.place == origin.place:
+def _as_holder(member: Candidate, author: Candidate | None, record: Record) -> Holder:
+    """Classify a holder for the table in `required_copies.py`."""
+    is_on_authors_disk = author is not None and member.place == author.place
+    if is_on_authors_disk:
         return Holder.EPHEMERAL_AUTHOR if member.ephemeral else Holder.LASTING_AUTHOR
     if member.ephemeral:
         return Holder.EPHEMERAL
-    return Holder.CONSUMER if selects(member, record) else Holder.LASTING
+    if selects(member, record):
+        return Holder.CONSUMER
+    return Holder.LASTING
