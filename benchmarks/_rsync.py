@@ -10,8 +10,8 @@ from pathlib import Path
 
 from _cluster import free_port, wait_until
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests/helpers"))
-from sshd import AVAILABLE, Sshd
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # Last, so that an installed release comes first.
+from tests.helpers.sshd import AVAILABLE, Sshd
 
 # Root's daemon would become `nobody`, and that of another user fails if these are set.
 _ACCOUNT = "uid = 0\ngid = 0\n" if os.getuid() == 0 else ""

@@ -47,8 +47,8 @@ from _cluster import scratch
 from _hosts import Host
 from _report import table
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests/helpers"))
-import moosefs
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # Last, so that an installed release comes first.
+from tests.helpers import moosefs
 
 ROLES = {"trainer-1": "gpu_training", "trainer-2": "gpu_training", "coordinator": "coordinator"}
 PLAYERS = ("large", "volume", "slow", "spot")

@@ -1,10 +1,9 @@
-"""Shared fixtures, the import path for `helpers/`, the order of tests, and the Hypothesis profile."""
+"""Shared fixtures, the order of tests, and the Hypothesis profile."""
 
 import fcntl
 import gc
 import os
 import signal
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Generator
@@ -18,9 +17,9 @@ from hypothesis import HealthCheck, settings
 from trio.testing import MockClock
 
 from ringgossip.identity.authority import create_cluster, enroll
+from tests.helpers.cpu_times import CpuTimes
 
 _TESTS = Path(__file__).parent
-sys.path.insert(0, str(_TESTS / "helpers"))
 
 # Let the processes that tests start cache bytecode: they then start three times faster. Where the user wants
 # none beside the sources, it goes to pytest's cache.
@@ -54,8 +53,6 @@ def pytest_configure(config: pytest.Config) -> None:
     config.option.loadscopereorder = False
     gc.set_threshold(10_000)
     if config.option.durations is not None:
-        from cpu_times import CpuTimes  # `helpers/` is on the path only now.
-
         config.pluginmanager.register(CpuTimes())
 
 

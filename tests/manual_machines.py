@@ -9,10 +9,10 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster import free_port
-from games import add_games, create_games_db
-from manual import REPOSITORY, TEXTS, blocks_of
-from waiting import until
+from tests.helpers.cluster import free_port
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.manual import REPOSITORY, TEXTS, blocks_of
+from tests.helpers.waiting import until
 
 DATA = "/var/lib/ringgossip"
 ROOTS = ("/srv/", DATA)

@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from manual import REPOSITORY, TEXTS
+
+from tests.helpers.manual import REPOSITORY, TEXTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

@@ -14,13 +14,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from peers import PeerProcess, make_cluster, write_config
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.client import Client
 from ringgossip.errors import ArtifactRefused, PeerGone, RinggossipError, TimedOut, UsageError
 from ringgossip.events import ArtifactCompleted
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 
 @pytest.fixture(scope="module")

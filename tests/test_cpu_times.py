@@ -4,7 +4,8 @@ import subprocess
 import sys
 
 import pytest
-from cpu_times import cpu_seconds
+
+from tests.helpers.cpu_times import cpu_seconds
 
 BURN = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\ninput()"
 RELAY = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {BURN!r}])"

@@ -5,9 +5,10 @@ from collections.abc import Iterator
 
 import msgpack
 import pytest
-from decoders import Decoder, decoders
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
+from tests.helpers.decoders import Decoder, decoders
 
 NAMES = (
     "message", "frames", "card", "record", "certificate", "grant", "authority", "key order", "token",

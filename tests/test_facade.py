@@ -13,9 +13,6 @@ from typing import Any
 
 import pytest
 import trio
-from facts import says
-from peers import CLUSTER, PeerProcess, make_cluster, write_config
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.embedded.loops import in_thread, sleep
@@ -38,6 +35,9 @@ from ringgossip.facade import (
 )
 from ringgossip.facade.errors import builtin_errors
 from ringgossip.facade.shapes import Nodes
+from tests.helpers.facts import says
+from tests.helpers.peers import CLUSTER, PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 Run = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 

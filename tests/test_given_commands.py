@@ -13,11 +13,11 @@ from unittest.mock import patch
 
 import click
 import pytest
-from manual import REPOSITORY, TEXTS
 
 from ringgossip._base.text import command_for, quoted
 from ringgossip.cli.app import COMMANDS, app
 from ringgossip.errors import UsageError
+from tests.helpers.manual import REPOSITORY, TEXTS
 
 _COMPUTED = """COMPUTED it's "a" $name"""  # stands for each `{...}` of an f-string
 _UNQUOTED = "UNQUOTED"  # marks one that has not passed through `quoted`

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 import yaml
-from manual import PATHS, REPOSITORY, TEXTS, table_rows
 
 import ringgossip
 from ringgossip.cli.app import COMMANDS
@@ -28,6 +27,7 @@ from ringgossip.simulation.stories.schema import BLOCKS as STORY_BLOCKS
 from ringgossip.simulation.stories.schema import TASKS, PeerBlock, StoryFile
 from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, SEEN
 from ringgossip.strategies import PLANS
+from tests.helpers.manual import PATHS, REPOSITORY, TEXTS, table_rows
 
 
 def test_every_file_that_is_named_exists() -> None:

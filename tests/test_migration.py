@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 import yaml
-from games import create_games_db
-from waiting import until
 
+from tests.helpers.games import create_games_db
+from tests.helpers.waiting import until
 from tests.manual_machines import PAGES, Machines, make_games
 
 

@@ -27,13 +27,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from manual import PLAYER, REPOSITORY, Block, blocks_of, table_rows
-from netns import Lan, missing, run
-from waiting import until
 
 import ringgossip
 from ringgossip.config import load_config
 from ringgossip.simulation.stories.schema import read_story
+from tests.helpers.manual import PLAYER, REPOSITORY, Block, blocks_of, table_rows
+from tests.helpers.netns import Lan, missing, run
+from tests.helpers.waiting import until
 from tests.manual_machines import DATA, PAGES, Machines, make_games
 
 SIMULATING = ("simulate-faults.md",)  # pages whose examples run whole stories

@@ -10,8 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from peers import make_cluster, write_config
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.errors import ArtifactRefused
@@ -21,6 +19,8 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.strategies import PLANS, Plan, register_strategy
+from tests.helpers.peers import make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 # The validator module for the new kind: a replay starts with the line "REPLAY".
 REPLAYS = """

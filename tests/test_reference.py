@@ -14,10 +14,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from cluster import free_port
-from games import add_games, create_games_db
-from peers import PeerProcess, make_cluster, write_config
-from waiting import TIMEOUT, until
 
 from ringgossip import events, facade
 from ringgossip.config import load_config
@@ -34,6 +30,10 @@ from ringgossip.facade import (
     sync,
     verify_game_count,
 )
+from tests.helpers.cluster import free_port
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 NAMES = ("node-1", "node-2", "vast-12345")
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster
 
 from ringgossip.client import Client
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.torch import latest, save
+from tests.helpers.cluster import Cluster
 
 torch = pytest.importorskip("torch")
 # torch warns that sparse layouts are in beta.

@@ -28,11 +28,11 @@ from pathlib import Path
 
 from ringgossip._base.compat import in_process_group
 
-sys.path.insert(0, str(Path(__file__).parent / "helpers"))
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # Last, so that an installed release comes first.
 
-from manual import PATHS, PLAYER, TEXTS, Block, blocks_of
-from netns import Lan, run
-from waiting import until
+from tests.helpers.manual import PATHS, PLAYER, TEXTS, Block, blocks_of
+from tests.helpers.netns import Lan, run
+from tests.helpers.waiting import until
 
 MACHINES = ("A", "B", "C", "gpu-1", "gpu-2", "spot", "trainer", "laptop")
 OWN_CLUSTER = (

@@ -15,10 +15,6 @@ from unittest.mock import MagicMock
 
 import pytest
 import trio
-from manual import TEXTS, blocks
-from peers import PeerProcess, make_cluster, write_config
-from releases import VARIABLES, each_release, python_of
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.api.arguments import without_none
@@ -34,6 +30,10 @@ from ringgossip.identity.authority import extend_token, order_gossip_key, retire
 from ringgossip.identity.tokens import make_token
 from ringgossip.node.peer import Peer as Implementation
 from ringgossip.results import RetiredDict
+from tests.helpers.manual import TEXTS, blocks
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.releases import VARIABLES, each_release, python_of
+from tests.helpers.waiting import TIMEOUT, until
 
 NAMES = [name for name in vars(Verbs) if not name.startswith("_")]
 METHODS = [name for name in NAMES if not isinstance(vars(Verbs)[name], property)]

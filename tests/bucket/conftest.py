@@ -3,11 +3,11 @@
 import os
 from pathlib import Path
 
-import buckets
 import pytest
 
 from ringgossip.bucket.backend import Backend
 from ringgossip.bucket.worker import open_backend
+from tests.helpers import buckets
 
 
 @pytest.fixture(autouse=True)

@@ -9,9 +9,7 @@ from importlib.resources import files
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-import buckets
 import pytest
-from facts import Saying
 
 from ringgossip.bucket import backend as backends
 from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError, Missing, Refused, listing, prefetched
@@ -20,6 +18,8 @@ from ringgossip.bucket.layout import Form, Stored
 from ringgossip.bucket.s3 import NO_KEYS, S3Backend, arguments_of, find_keys, proxy_options
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import ConfigError
+from tests.helpers import buckets
+from tests.helpers.facts import Saying
 
 MOMENT = timedelta(milliseconds=1)
 

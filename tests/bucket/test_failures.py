@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-import buckets
 import pytest
-from cluster import Cluster, Node, everywhere
-from facts import Saying
-from waiting import until
 
 from ringgossip.cli import main
 from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.cli.status import _text as status_text
+from tests.helpers import buckets
+from tests.helpers.cluster import Cluster, Node, everywhere
+from tests.helpers.facts import Saying
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -6,14 +6,14 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from artifacts import Origin
-from stores import manifest_of
 
 from ringgossip.bucket.backend import Backend, BucketError, listing
 from ringgossip.bucket.index import Index
 from ringgossip.bucket.layout import Description, Form
 from ringgossip.bucket.marker import FileMemory, Marker
 from ringgossip.protocol.bucket.jobs import Audit, Prune, Rebase, Result, Scan, Scanned, Upload, Uploaded
+from tests.helpers.artifacts import Origin
+from tests.helpers.stores import manifest_of
 
 ALICE = Origin()
 RECORD = ALICE.record(manifest_of(b"model", 65536), "best.pt", "models")

@@ -10,15 +10,15 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-import buckets
 import pytest
-from cluster import Cluster, Node
-from games import add_games, create_games_db, large_games
-from releases import NEWEST, python_of
-from waiting import until
 
 from ringgossip.bucket import restore
 from ringgossip.cli.demo.data import write_checkpoint
+from tests.helpers import buckets
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.games import add_games, create_games_db, large_games
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -11,10 +11,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from artifacts import Origin
-from checkpoints import folder_content
-from games import large_games
-from stores import content, flip, manifest_of
 
 from ringgossip.bucket import restore, upload
 from ringgossip.bucket.backend import Backend, BucketError, Bytes, Counted, Missing, listing
@@ -30,6 +26,10 @@ from ringgossip.protocol.bucket.jobs import Culprit, Failed, Uploaded
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.storage.snapshots.helper import CHECK_UP_TO
 from ringgossip.storage.snapshots.process import BROKEN_RULE
+from tests.helpers.artifacts import Origin
+from tests.helpers.checkpoints import folder_content
+from tests.helpers.games import large_games
+from tests.helpers.stores import content, flip, manifest_of
 
 CHUNK = 65536
 ALICE = Origin()

@@ -4,11 +4,11 @@ import json
 from pathlib import Path
 
 import pytest
-from facts import Saying
 
 from ringgossip._base import disks
 from ringgossip.cli import main
 from ringgossip.config import load_config
+from tests.helpers.facts import Saying
 
 Captured = pytest.CaptureFixture[str]
 

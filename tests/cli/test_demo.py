@@ -17,9 +17,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from facts import Saying
-from processes import processes_of
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.cli.demo import cluster as demo_cluster
@@ -28,6 +25,9 @@ from ringgossip.cli.demo.story import Check, all_games_once, same_bytes, same_re
 from ringgossip.client import Artifact
 from ringgossip.content.kinds import inspect_source
 from ringgossip.errors import OperationFailed
+from tests.helpers.facts import Saying
+from tests.helpers.processes import processes_of
+from tests.helpers.waiting import TIMEOUT, until
 
 GAMES = "games/node-1/g.db"
 

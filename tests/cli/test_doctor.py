@@ -7,10 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from facts import Saying
-from peers import PeerProcess, make_cluster, write_config
-from socks import SocksProxy
-from waiting import until
 
 from ringgossip.cli import main
 from ringgossip.cli.doctor import (
@@ -23,6 +19,10 @@ from ringgossip.cli.doctor import (
 )
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
+from tests.helpers.facts import Saying
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.socks import SocksProxy
+from tests.helpers.waiting import until
 
 Captured = pytest.CaptureFixture[str]
 Doctor = Callable[..., tuple[int, dict[str, Any]]]

@@ -17,14 +17,14 @@ from typing import Any
 
 import pytest
 import yaml
-from cluster import free_port
-from peers import PeerProcess, make_cluster, pid_of_peer, write_config
-from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
 from ringgossip.cli.export import TARGETS
 from ringgossip.client import Client
 from ringgossip.identity.authority import create_cluster, enroll
+from tests.helpers.cluster import free_port
+from tests.helpers.peers import PeerProcess, make_cluster, pid_of_peer, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 Captured = pytest.CaptureFixture[str]
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from waiting import TIMEOUT, until
 
 from ringgossip._base.locations import token_copy
 from ringgossip.cli import last_start, main
@@ -27,6 +26,7 @@ from ringgossip.identity.tokens import join, make_token, read_token
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
+from tests.helpers.waiting import TIMEOUT, until
 
 Captured = pytest.CaptureFixture[str]
 

@@ -1,11 +1,11 @@
 """What `doctor` says before a peer has run."""
 
 import pytest
-from peers import make_cluster, write_config
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.cli import doctor
 from ringgossip.config import load_config
+from tests.helpers.peers import make_cluster, write_config
 
 GIB = 1 << 30
 

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from peers import PeerProcess, make_cluster
-from waiting import TIMEOUT, until
+
+from tests.helpers.peers import PeerProcess, make_cluster
+from tests.helpers.waiting import TIMEOUT, until
 
 MB = 1_000_000
 HOSTS = """\

@@ -17,13 +17,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from facts import Saying, says
-from peers import PeerProcess, make_cluster, write_config
-from waiting import TIMEOUT, until
 
 from ringgossip.artifacts import Artifact
 from ringgossip.cli import main
 from ringgossip.errors import OperationFailed
+from tests.helpers.facts import Saying, says
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 Captured = pytest.CaptureFixture[str]
 

@@ -2,10 +2,9 @@
 
 from threading import Event
 
-from waiting import TIMEOUT
-
 from ringgossip.cli import log_writer
 from ringgossip.cli.journal import Journal
+from tests.helpers.waiting import TIMEOUT
 
 
 def test_stopped_reader_blocks_no_caller_and_learns_what_it_lost(monkeypatch):

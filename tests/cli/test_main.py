@@ -7,13 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from facts import Saying, says
 
 import ringgossip
 from ringgossip._base.compat import BaseExceptionGroup, ExceptionGroup
 from ringgossip.cli import main
 from ringgossip.cli.app import COMMANDS, app
 from ringgossip.errors import CredentialsError
+from tests.helpers.facts import Saying, says
 
 SMALL = "cluster: ringrift\nnode: gpu-1\ndata: /d\n"
 

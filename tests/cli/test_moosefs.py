@@ -12,13 +12,13 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-import moosefs
 import pytest
-from waiting import until
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.index.connection import Index
+from tests.helpers import moosefs
+from tests.helpers.waiting import until
 
 TOP = Path(__file__).parents[2]
 DATABASES = 16
@@ -29,7 +29,7 @@ DATABASES = 16
 @pytest.mark.skipif(not moosefs.is_available(), reason="needs root, /dev/fuse and MooseFS")
 @pytest.mark.parametrize("disk", ["{size_bytes: 100 GB}", "{size_bytes: 100 GB, private: true}"])
 def test_readme_commands_on_moosefs(disk):
-    variables = os.environ | {"PYTHONPATH": f"{TOP}{os.pathsep}{TOP / 'tests/helpers'}"}
+    variables = os.environ | {"PYTHONPATH": str(TOP)}
     subprocess.run(
         [sys.executable, moosefs.__file__, sys.executable, __file__, disk], env=variables, check=True
     )

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from facts import says
-from peers import PeerProcess, make_cluster, write_config
-from waiting import TIMEOUT, until
 
 from ringgossip import events
 from ringgossip._base.compat import parse_iso_time
 from ringgossip.cli import main
 from ringgossip.cli.event_text import level
+from tests.helpers.facts import says
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.slow
 

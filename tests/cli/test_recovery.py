@@ -11,8 +11,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from manual import DATA_FOLDER, REPOSITORY, blocks
-from waiting import until
 
 from ringgossip import connect
 from ringgossip._base.locations import default_data
@@ -24,6 +22,8 @@ from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.tokens import make_token
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import Ledger, read_entries
+from tests.helpers.manual import DATA_FOLDER, REPOSITORY, blocks
+from tests.helpers.waiting import until
 
 LINES = "".join(blocks("back-up-keys-and-recover.md", "bash")).splitlines()
 [BACK_UP], [UNPACK], [RESTORE, START], [MOVE] = (

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from peers import PeerProcess, make_cluster
-from waiting import until
 
 from ringgossip.cli.demo.data import write_npz
 from ringgossip.kinds import FIRST_KINDS
+from tests.helpers.peers import PeerProcess, make_cluster
+from tests.helpers.waiting import until
 
 HOSTS = """\
 auto_sync: {{min_games_to_sync: 25, votes: 3}}

@@ -11,14 +11,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from peer_configs import config as config
-from waiting import until_async
 
 from ringgossip.cli import data_disk, doctor, earlier_cluster, last_start, main, other_user, start
 from ringgossip.config import ShareFolder, load_config
 from ringgossip.identity.authority import create_cluster
 from ringgossip.identity.tokens import join, make_token
 from ringgossip.service.host import open_peer
+from tests.helpers.peer_configs import config as config
+from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.usefixtures("publishes_at_once")
 

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, make_cluster, write_config
-from waiting import until
 
 from ringgossip.cli import main
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import until
 
 Captured = pytest.CaptureFixture[str]
 Peers = dict[str, PeerProcess]

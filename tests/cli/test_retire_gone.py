@@ -6,18 +6,18 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from forked import FOUNDER
-from peers import PeerProcess, make_cluster, write_config
-from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
+from tests.helpers.forked import FOUNDER
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 QUICK = {"ringgossip.node.gone_nodes.INTERVAL": 0.1, "ringgossip.protocol.membership.absences.REJOINING": 0}
 
 
 @pytest.mark.slow
 def test_games_of_a_gone_player_end_and_others_are_named(tmp_path: Path, capsys, monkeypatch) -> None:
-    monkeypatch.setattr("peers.FOUNDER", FOUNDER | QUICK)
+    monkeypatch.setattr("tests.helpers.peers.FOUNDER", FOUNDER | QUICK)
     gone = ("player", "pinned", "replaced")
     make_cluster(tmp_path, "trainer", *gone)
     authority = tmp_path / "authority"

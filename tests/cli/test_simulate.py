@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 import yaml
-from facts import Saying, says
-from waiting import TIMEOUT
 
 from ringgossip.cli import main
 from ringgossip.identity import PeerId
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
+from tests.helpers.facts import Saying, says
+from tests.helpers.waiting import TIMEOUT
 
 Captured = pytest.CaptureFixture[str]
 

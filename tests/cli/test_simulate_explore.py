@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 import yaml
-from lifecycle_bugs import BUGS
 
 from ringgossip.cli import main
 from ringgossip.simulation.explore.drawing import draw
 from ringgossip.simulation.explore.search import drawn
 from ringgossip.simulation.stories.running import run_story
+from tests.helpers.lifecycle_bugs import BUGS
 
 pytestmark = pytest.mark.slow
 

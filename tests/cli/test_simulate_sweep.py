@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from facts import says
 
 from ringgossip.cli import main
 from ringgossip.cli.simulate import sweep as simulate_sweep
@@ -16,6 +15,7 @@ from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.stories.story import MEASURES
 from ringgossip.simulation.sweep import Batch, Outcome, seconds_left, sweep_stories
+from tests.helpers.facts import says
 
 Captured = pytest.CaptureFixture[str]
 

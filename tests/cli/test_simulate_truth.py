@@ -9,10 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from facts import says
 
 from ringgossip.cli import main
 from ringgossip.simulation import truth as studies
+from tests.helpers.facts import says
 
 Captured = pytest.CaptureFixture[str]
 

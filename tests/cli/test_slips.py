@@ -8,12 +8,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from manual import REPOSITORY
 
 from ringgossip.cli import last_start, main, retire
 from ringgossip.config.environment import configured_data, existing_config
 from ringgossip.errors import ConfigError
 from ringgossip.identity.authority import create_cluster, enroll
+from tests.helpers.manual import REPOSITORY
 
 
 @pytest.fixture(autouse=True)

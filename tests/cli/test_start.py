@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from waiting import TIMEOUT, until, until_async
 
 from ringgossip.cli import last_start, main, start
 from ringgossip.cli.journal import Journal
@@ -24,6 +23,7 @@ from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, join, make_token, read_token
 from ringgossip.node import token_keeper
 from ringgossip.service.host import open_peer
+from tests.helpers.waiting import TIMEOUT, until, until_async
 
 Captured = pytest.CaptureFixture[str]
 START = ["start", "--data", "a", "--listen", "127.0.0.1:0"]

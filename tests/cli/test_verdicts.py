@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, make_cluster, write_config
-from waiting import until
 
 from ringgossip.client import Client
 from ringgossip.identity.authority import enroll
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import until
 
 Start = Callable[..., PeerProcess]
 

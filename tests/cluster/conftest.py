@@ -4,9 +4,10 @@ from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
-import cluster as clusters
 import pytest
-from cluster import Cluster
+
+from tests.helpers import cluster as clusters
+from tests.helpers.cluster import Cluster
 
 
 @pytest.hookimpl(wrapper=True)

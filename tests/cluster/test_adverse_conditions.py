@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
-from games import add_games, count_committed, create_games_db
-from tcp_only import TcpOnly
-from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.cli.demo.story import file_hash, inspect_database
+from tests.helpers.cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
+from tests.helpers.games import add_games, count_committed, create_games_db
+from tests.helpers.tcp_only import TcpOnly
+from tests.helpers.waiting import TIMEOUT, until
 
 MIB = 2**20
 # Disable the disk thresholds, to test how the store itself handles a full disk.

@@ -5,15 +5,14 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from cluster import Cluster, Node, everywhere
-from deliveries import arrives, publish
-from releases import NEWEST, python_of
-from waiting import TIMEOUT, until
-
 from ringgossip.content.record import Life, make_record
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
 from ringgossip.storage.index import tables
+from tests.helpers.cluster import Cluster, Node, everywhere
+from tests.helpers.deliveries import arrives, publish
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import TIMEOUT, until
 
 COUNT = 1000  # a full batch, which is archived at once
 # A peer that archives without delay, and logs it.

@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-from cluster import Cluster
-from waiting import until
+from tests.helpers.cluster import Cluster
+from tests.helpers.waiting import until
 
 MB = 1_000_000
 

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from browser import Browser, browsing
-from cluster import Cluster, free_port
-from waiting import until
 
 from ringgossip._base.text import bytes_text, estimate_text, printable, rate_text
+from tests.helpers.browser import Browser, browsing
+from tests.helpers.cluster import Cluster, free_port
+from tests.helpers.waiting import until
 
 MB = 1_000_000
 # An HTML injection and a right-to-left override.

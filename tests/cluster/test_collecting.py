@@ -11,18 +11,18 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-import selfplay
 import yaml
-from cluster import Cluster, Node
-from collected import make
-from manual import blocks
-from processes import children_of, read_proc
-from selfplay import moves_of
-from waiting import until
 
 from ringgossip.cli import main
 from ringgossip.collecting.reading import Collected
 from ringgossip.errors import UsageError
+from tests.helpers import selfplay
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.collected import make
+from tests.helpers.manual import blocks
+from tests.helpers.processes import children_of, read_proc
+from tests.helpers.selfplay import moves_of
+from tests.helpers.waiting import until
 
 
 def committed(logs: list[Path]) -> dict[str, int]:

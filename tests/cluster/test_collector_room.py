@@ -3,8 +3,8 @@
 from contextlib import closing
 from random import Random
 
-from games import add_games, create_games_db
-from waiting import until
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.waiting import until
 
 MIB = 2**20
 

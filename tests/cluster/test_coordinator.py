@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import numpy
 import pytest
-from waiting import until
 
 import ringgossip
 from ringgossip._base import locations
 from ringgossip.errors import PeerGone, UsageError
 from ringgossip.facade import SyncCoordinator, SyncFacade, SyncRouter, syncing
+from tests.helpers.waiting import until
 
 
 @pytest.mark.parametrize("named_by", ["home", "unit"])

@@ -8,11 +8,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node
-from deliveries import arrives, publish, reload, save, sha256, srv, text
-from games import add_games, create_games_db
-from releases import NEWEST, python_of
-from waiting import until
+
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.deliveries import arrives, publish, reload, save, sha256, srv, text
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import until
 
 LOG_RUN = 'echo "$RINGGOSSIP_KIND $RINGGOSSIP_ORIGIN $RINGGOSSIP_SEQUENCE $RINGGOSSIP_PATH" >> "$0"'
 

@@ -5,9 +5,10 @@ import sys
 from importlib.resources import files
 
 import pytest
-from cluster import _environment
-from manual import TEXTS
-from waiting import TIMEOUT, until
+
+from tests.helpers.cluster import _environment
+from tests.helpers.manual import TEXTS
+from tests.helpers.waiting import TIMEOUT, until
 
 
 def start(cluster, folder, *words, **variables):

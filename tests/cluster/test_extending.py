@@ -5,12 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster import Cluster
-from releases import NEWEST, python_of
-from waiting import until
-
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.tokens import join, make_token
+from tests.helpers.cluster import Cluster
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import until
 
 
 def run(*words: object, given: str = "") -> subprocess.CompletedProcess[str]:

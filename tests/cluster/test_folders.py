@@ -4,9 +4,10 @@ import warnings
 from pathlib import Path
 
 import pytest
-from checkpoints import checkpoint, tree
-from cluster import Cluster
-from waiting import until
+
+from tests.helpers.checkpoints import checkpoint, tree
+from tests.helpers.cluster import Cluster
+from tests.helpers.waiting import until
 
 
 def test_a_folder_appears_whole_on_other_peers(cluster: Cluster, tmp_path: Path) -> None:

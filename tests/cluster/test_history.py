@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from checkpoints import checkpoint
-from cluster import Cluster, Node, everywhere
-from waiting import TIMEOUT, until
 
 from ringgossip.artifacts import Artifact
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from tests.helpers.checkpoints import checkpoint
+from tests.helpers.cluster import Cluster, Node, everywhere
+from tests.helpers.waiting import TIMEOUT, until
 
 NAME = "best.pth"
 SIZE = 3 * 2**20

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from cluster import Cluster
-from releases import python_of
-from waiting import until
+from tests.helpers.cluster import Cluster
+from tests.helpers.releases import python_of
+from tests.helpers.waiting import until
 
 
 def test_version_from_the_trash_reaches_a_released_peer(cluster: Cluster, tmp_path: Path) -> None:

@@ -5,8 +5,9 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from collected import make
-from waiting import TIMEOUT
+
+from tests.helpers.collected import make
+from tests.helpers.waiting import TIMEOUT
 
 pytestmark = pytest.mark.linux
 

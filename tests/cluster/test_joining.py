@@ -8,13 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import selfplay
-from cluster import Cluster, Node, each, everywhere, free_port
-from facts import says
-from games import large_games
-from manual import blocks
-from processes import children_of, read_proc
-from waiting import until
 
 import ringgossip
 from ringgossip.cli.kept_games import KeptGames
@@ -22,6 +15,13 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity.authority import GOSSIP_KEYS
 from ringgossip.identity.certificate import MAX_GENERATION
 from ringgossip.identity.keyring import MAX_KEYS, KeyRing
+from tests.helpers import selfplay
+from tests.helpers.cluster import Cluster, Node, each, everywhere, free_port
+from tests.helpers.facts import says
+from tests.helpers.games import large_games
+from tests.helpers.manual import blocks
+from tests.helpers.processes import children_of, read_proc
+from tests.helpers.waiting import until
 
 
 class Machine(Node):

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node
-from games import add_games, count_committed, create_games_db, read_committed, start_writer
-from remains import was_committed
-from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import Artifact
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.games import add_games, count_committed, create_games_db, read_committed, start_writer
+from tests.helpers.remains import was_committed
+from tests.helpers.waiting import TIMEOUT, until
 
 # Each overlaps with the writer's commits, which take a few milliseconds per round.
 PUBLICATIONS = 6
@@ -81,9 +81,8 @@ def test_a_hot_journal_of_a_killed_writer_is_read_through_sqlite(
     database = tmp_path / f"hot-{mode}.db"
     # The writer dies in a transaction that has already spilled to the file or its WAL.
     dying = f"""
-import os, random, sys
-sys.path.insert(0, {str(Path(__file__).parents[1] / "helpers")!r})
-from games import add_games, create_games_db
+import os, random
+from tests.helpers.games import add_games, create_games_db
 from pathlib import Path
 database = create_games_db(Path({str(database)!r}), {mode!r})
 add_games(database, 40, random.Random(1))

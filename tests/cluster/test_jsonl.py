@@ -6,9 +6,9 @@ import random
 from contextlib import closing
 from pathlib import Path
 
-from cluster import Cluster, everywhere
-from games import add_games, create_games_db
-from waiting import until
+from tests.helpers.cluster import Cluster, everywhere
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.waiting import until
 
 KEY = "games/player/games.jsonl"
 

@@ -5,11 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster import Cluster, Node, each, everywhere
-from waiting import until
-
 from ringgossip.identity.authority import GOSSIP_KEYS
 from ringgossip.identity.keyring import KeyRing
+from tests.helpers.cluster import Cluster, Node, each, everywhere
+from tests.helpers.waiting import until
 
 # Shorten the phases of key rotation from a minute to seconds.
 HASTY = {"ringgossip.protocol.key_rotation.USE_AFTER": 2.0, "ringgossip.protocol.key_rotation.END_AFTER": 3.0}

@@ -8,13 +8,12 @@ import random
 import time
 from pathlib import Path
 
-from cluster import Cluster, Node, everywhere
-from games import read_committed, start_writer, stop
-from remains import Remains, read_index, visible, was_committed
-
 from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import Artifact
+from tests.helpers.cluster import Cluster, Node, everywhere
+from tests.helpers.games import read_committed, start_writer, stop
+from tests.helpers.remains import Remains, read_index, visible, was_committed
 
 KILLS = 20
 SIZE = 40 * 2**20

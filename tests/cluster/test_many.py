@@ -5,11 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, probe_rounds
-from games import add_games, create_games_db
-from waiting import TIMEOUT
 
 from ringgossip.cli.demo.data import write_npz
+from tests.helpers.cluster import Cluster, Node, each, everywhere, probe_rounds
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.waiting import TIMEOUT
 
 FILES = 1000
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node
-from deliveries import arrives, publish, reload, save, srv, text
-from waiting import until
 
 from ringgossip.errors import TimedOut, UsageError
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.deliveries import arrives, publish, reload, save, srv, text
+from tests.helpers.waiting import until
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, probe_rounds
-from waiting import TIMEOUT, until
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.cli.demo.data import add_games, create_games_db, write_checkpoint, write_npz
@@ -22,6 +20,8 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import Census
+from tests.helpers.cluster import Cluster, Node, probe_rounds
+from tests.helpers.waiting import TIMEOUT, until
 
 MB = 1_000_000
 LIMIT = 5 * MB

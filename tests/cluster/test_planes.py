@@ -3,12 +3,12 @@
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node
-from floats import versions
-from releases import NEWEST, python_of
-from waiting import until
 
 from ringgossip.content import chunks
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.floats import versions
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import until
 
 if not chunks.can_compress():
     pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)

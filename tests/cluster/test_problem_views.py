@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, free_port
-from releases import NEWEST, python_of
-from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
+from tests.helpers.cluster import Cluster, Node, free_port
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import TIMEOUT, until
 
 
 class Commands:

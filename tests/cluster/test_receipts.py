@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere
-from remains import read_index
-from waiting import TIMEOUT
 
 from ringgossip.cli.demo.data import write_checkpoint, write_npz
+from tests.helpers.cluster import Cluster, Node, each, everywhere
+from tests.helpers.remains import read_index
+from tests.helpers.waiting import TIMEOUT
 
 
 @pytest.fixture(scope="module")

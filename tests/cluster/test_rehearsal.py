@@ -17,12 +17,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from cluster import Cluster, Node, each, probe_rounds
-from games import add_games, create_games_db
-from releases import NEWEST, VARIABLES
-from waiting import TIMEOUT, until
-
 from ringgossip.identity.tokens import join, make_token
+from tests.helpers.cluster import Cluster, Node, each, probe_rounds
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.releases import NEWEST, VARIABLES
+from tests.helpers.waiting import TIMEOUT, until
 
 SEED = int(os.environ.get("RINGGOSSIP_SEED", 1))
 BEST = {"kind": "models", "match": "best.pth"}

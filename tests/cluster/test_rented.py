@@ -4,12 +4,11 @@ import os
 import signal
 from pathlib import Path
 
-from cluster import Cluster, everywhere
-from games import large_games
-from releases import NEWEST, python_of
-from waiting import TIMEOUT, until
-
 from ringgossip.identity.tokens import join, make_token
+from tests.helpers.cluster import Cluster, everywhere
+from tests.helpers.games import large_games
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import TIMEOUT, until
 
 
 def model(folder: Path, name: str, size: int = 100_000) -> Path:

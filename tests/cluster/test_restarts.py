@@ -6,11 +6,11 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
-from remains import read_index
-from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint
+from tests.helpers.cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
+from tests.helpers.remains import read_index
+from tests.helpers.waiting import TIMEOUT, until
 
 
 @pytest.fixture(scope="module")

@@ -6,12 +6,12 @@ import subprocess
 import sys
 
 import pytest
-from peers import PeerProcess, make_cluster, write_config
-from releases import NEWEST, python_of
-from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
 from ringgossip.errors import OperationFailed, UsageError
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import TIMEOUT, until
 
 
 @pytest.fixture(scope="module")

@@ -4,12 +4,12 @@ import resource
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node
-from remains import read_index
-from waiting import until
 
 from ringgossip.client import Artifact
 from ringgossip.errors import TimedOut
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.remains import read_index
+from tests.helpers.waiting import until
 
 MB = 1_000_000
 

@@ -7,11 +7,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, everywhere
-from waiting import until
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import enroll
+from tests.helpers.cluster import Cluster, Node, Program, each, everywhere
+from tests.helpers.waiting import until
 
 NAME = "canonical_hex8_2p.pth"
 # A modified peer that skips the check of its own rights.

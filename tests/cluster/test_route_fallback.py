@@ -12,10 +12,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from netns import Lan, missing
-from peers import PeerProcess, make_cluster, write_config
-from sshd import AVAILABLE, Sshd, there
-from waiting import TIMEOUT, until
+
+from tests.helpers.netns import Lan, missing
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.sshd import AVAILABLE, Sshd, there
+from tests.helpers.waiting import TIMEOUT, until
 
 WHY_NOT = "OpenSSH is not installed" if not AVAILABLE else missing()
 pytestmark = [pytest.mark.linux, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
@@ -24,7 +25,7 @@ PORT, WEB, SOCKS = 7946, 443, 1080
 PROXY = """
 import sys, time
 sys.path.insert(0, sys.argv[1])
-from socks import SocksProxy
+from tests.helpers.socks import SocksProxy
 SocksProxy({sys.argv[2]: sys.argv[2]}, listen=(sys.argv[3], int(sys.argv[4])))
 print("ready", flush=True)
 time.sleep(10_000)
@@ -52,7 +53,7 @@ def test_each_blocked_route_falls_back_to_the_next(
         proxy = subprocess.Popen(
             [
                 *(*lan.within("third"), sys.executable, "-c", PROXY),
-                *(str(Path(__file__).parent.parent / "helpers"), giver_at, third_at, str(SOCKS)),
+                *(str(Path(__file__).parents[2]), giver_at, third_at, str(SOCKS)),
             ],
             stdout=subprocess.PIPE,
         )

@@ -10,11 +10,11 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, everywhere
-from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import add_games, create_games_db, write_npz
 from ringgossip.client import Artifact
+from tests.helpers.cluster import Cluster, Node, everywhere
+from tests.helpers.waiting import TIMEOUT, until
 
 MB = 1_000_000
 NODES: dict[str, dict[str, Any]] = {

@@ -3,9 +3,9 @@
 from pathlib import Path
 from random import Random
 
-from cluster import Cluster
-from releases import NEWEST, python_of
-from waiting import until
+from tests.helpers.cluster import Cluster
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import until
 
 
 def test_older_peer_exchanges_small_chunks_in_both_directions(cluster: Cluster, tmp_path: Path) -> None:

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 import trio
-from cluster import Cluster, Node
-from manual import TEXTS
-from waiting import until
 
 import ringgossip.torch
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.torch import Saving, latest, save
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.manual import TEXTS
+from tests.helpers.waiting import until
 
 torch = pytest.importorskip("torch")
 

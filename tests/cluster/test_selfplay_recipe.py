@@ -10,11 +10,11 @@ from contextlib import closing
 from pathlib import Path
 
 import yaml
-from cluster import Cluster
-from manual import TEXTS
-from waiting import until
 
 from ringgossip.examples import tictactoe
+from tests.helpers.cluster import Cluster
+from tests.helpers.manual import TEXTS
+from tests.helpers.waiting import until
 
 PAGE = TEXTS["example-programs.md"].split("## Run a self-play loop")[1]
 RULES = dict(re.findall(r"<!-- file: (\S+)\.yaml -->\n```yaml\n(.*?)```", PAGE, re.DOTALL))

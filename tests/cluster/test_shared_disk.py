@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node
-from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.waiting import TIMEOUT, until
 
 MB = 1_000_000
 

@@ -6,10 +6,10 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, everywhere
-from waiting import until
 
 from ringgossip.results import Artifact
+from tests.helpers.cluster import Cluster, everywhere
+from tests.helpers.waiting import until
 
 # A peer on a disk of 12 MB, of which only its replicas take any.
 SMALL_DISK = """

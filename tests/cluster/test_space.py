@@ -10,12 +10,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node
-from collected import make
-from facts import Saying
-from waiting import TIMEOUT, until
 
 from ringgossip.errors import OperationFailed, UsageError
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.collected import make
+from tests.helpers.facts import Saying
+from tests.helpers.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.linux
 

@@ -5,10 +5,11 @@ import re
 from pathlib import Path
 
 import yaml
-from cluster import Cluster, Node, each
-from manual import TEXTS
-from releases import NEWEST, VARIABLES
-from waiting import until
+
+from tests.helpers.cluster import Cluster, Node, each
+from tests.helpers.manual import TEXTS
+from tests.helpers.releases import NEWEST, VARIABLES
+from tests.helpers.waiting import until
 
 [RULES] = re.findall(
     r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["use-rented-machines.md"], re.DOTALL

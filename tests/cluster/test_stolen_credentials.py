@@ -11,10 +11,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, everywhere, free_port
-from waiting import until
 
 from ringgossip.identity.authority import enroll
+from tests.helpers.cluster import Cluster, Node, Program, each, everywhere, free_port
+from tests.helpers.waiting import until
 
 THIEF: Program = (
     "-c",

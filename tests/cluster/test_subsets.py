@@ -5,11 +5,11 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from facts import says
-from releases import NEWEST, python_of
-from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
+from tests.helpers.facts import says
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import TIMEOUT, until
 
 WANT = [{"kind": "games", "board_type": "go19"}, {"kind": "models", "metadata": {"run": "007"}}]
 

@@ -8,12 +8,12 @@ from itertools import cycle
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, probe_rounds
-from games import large_games
-from processes import open_files
-from waiting import TIMEOUT, until
 
 from ringgossip.errors import TimedOut
+from tests.helpers.cluster import Cluster, Node, probe_rounds
+from tests.helpers.games import large_games
+from tests.helpers.processes import open_files
+from tests.helpers.waiting import TIMEOUT, until
 
 HASTY = {"ringgossip.node.overlays.INTERVAL": 0.1, "ringgossip.node.overlays.OVERWRITTEN_SECONDS": 0.0}
 FULL = HASTY | {"ringgossip.storage.layout.free_bytes": bool}  # one byte; a lambda cannot be pickled

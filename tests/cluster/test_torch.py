@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster
 
 from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.content.kinds import models
 from ringgossip.errors import ArtifactRefused
+from tests.helpers.cluster import Cluster
 
 
 @pytest.fixture(scope="module")

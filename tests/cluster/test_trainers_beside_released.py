@@ -5,9 +5,10 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from cluster import Cluster
-from releases import python_of
-from waiting import until
+
+from tests.helpers.cluster import Cluster
+from tests.helpers.releases import python_of
+from tests.helpers.waiting import until
 
 
 @pytest.mark.release

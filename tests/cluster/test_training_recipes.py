@@ -12,12 +12,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, _environment
-from games import add_games, create_games_db
-from manual import TEXTS
-from waiting import TIMEOUT, until
 
 from ringgossip.torch import latest
+from tests.helpers.cluster import Cluster, Node, _environment
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.manual import TEXTS
+from tests.helpers.waiting import TIMEOUT, until
 from tests.layouts.replay import Folder
 
 torch = pytest.importorskip("torch")

@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, probe_rounds
-from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_npz
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.certificate import AuthorityCertificate
 from ringgossip.identity.credentials import ALPN, name_key, server_name
 from ringgossip.identity.files import first_pem
+from tests.helpers.cluster import Cluster, Node, Program, each, probe_rounds
+from tests.helpers.waiting import TIMEOUT, until
 
 # A modified peer without name validation.
 ROGUE: Program = (

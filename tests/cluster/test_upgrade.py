@@ -7,12 +7,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, probe_rounds
-from games import large_games
-from releases import ADMITTED, NEWEST, each_release, python_of
-from waiting import TIMEOUT, until
 
 from ringgossip.client import Artifact
+from tests.helpers.cluster import Cluster, Node, each, everywhere, probe_rounds
+from tests.helpers.games import large_games
+from tests.helpers.releases import ADMITTED, NEWEST, each_release, python_of
+from tests.helpers.waiting import TIMEOUT, until
 
 # A peer program that registers an extra kind.
 WITH_REPLAYS = """

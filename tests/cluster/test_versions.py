@@ -7,17 +7,17 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, free_port
-from facts import Saying
-from games import add_games, count_committed, create_games_db
-from remains import read_index
-from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint, write_npz
 from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import connect
 from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.identity.authority import enroll
+from tests.helpers.cluster import Cluster, Node, each, everywhere, free_port
+from tests.helpers.facts import Saying
+from tests.helpers.games import add_games, count_committed, create_games_db
+from tests.helpers.remains import read_index
+from tests.helpers.waiting import TIMEOUT, until
 
 
 @pytest.fixture(scope="module")

@@ -5,9 +5,9 @@ import signal
 from pathlib import Path
 from urllib.request import urlopen
 
-from cluster import Cluster, Node, each, everywhere, free_port
-from releases import NEWEST, python_of
-from waiting import TIMEOUT
+from tests.helpers.cluster import Cluster, Node, each, everywhere, free_port
+from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.waiting import TIMEOUT
 
 SIZE = 6 * 2**20
 

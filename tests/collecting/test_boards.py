@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from collected import collect, make, source
 
 from ringgossip.collecting.games import NO_GROUP, Rules
 from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.reading import Collected, database_name, pick
 from ringgossip.collecting.source import Source
+from tests.helpers.collected import collect, make, source
 
 
 def with_boards(path: Path, *configs: tuple[Any, Any]) -> Source:

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-from collected import make
 
 from ringgossip.collecting.containment import Version, missing_game
 from ringgossip.errors import OperationFailed
+from tests.helpers.collected import make
 
 UNFINISHED = "UPDATE games SET game_status = 'active'; DELETE FROM game_moves WHERE move_number > "
 OTHER_MOVES = "UPDATE game_moves SET move_json = 'other' WHERE game_id = 'g2' AND move_number = 4"

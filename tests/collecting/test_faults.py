@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from collected import ask, collect, ids, make, source
-from facts import says
 
 from ringgossip.collecting import process
 from ringgossip.collecting.games import Rules
 from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.reading import Collected
 from ringgossip.collecting.source import Reading, SourceReplaced
+from tests.helpers.collected import ask, collect, ids, make, source
+from tests.helpers.facts import says
 
 LIMIT = Rules(max_game_bytes=100_000)
 TOO_LARGE = "it is larger than `collect.max_game_bytes`"

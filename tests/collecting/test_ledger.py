@@ -7,11 +7,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from artifacts import Origin
-from stores import manifest_of
 
 from ringgossip.collecting import ledger
 from ringgossip.collecting.source import connect
+from tests.helpers.artifacts import Origin
+from tests.helpers.stores import manifest_of
 
 pytestmark = pytest.mark.slow
 

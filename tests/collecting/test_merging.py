@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from processes import open_files
-from selfplay import NEWEST, Selfplay, moves_of
 
 from ringgossip.collecting.games import Rules, Shape, index_rows, read_shape
 from ringgossip.collecting.merging import Merger, Progress
 from ringgossip.collecting.target import Source, Target
+from tests.helpers.processes import open_files
+from tests.helpers.selfplay import NEWEST, Selfplay, moves_of
 
 versions = count(1)
 

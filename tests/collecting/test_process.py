@@ -5,12 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from selfplay import Selfplay
-from waiting import TIMEOUT
-
 from ringgossip._base.processes import command
 from ringgossip.collecting.process import Collecting, _Orders
 from ringgossip.collecting.target import Source
+from tests.helpers.selfplay import Selfplay
+from tests.helpers.waiting import TIMEOUT
 
 
 def test_process_exits_silently_when_its_peer_is_killed(tmp_path):

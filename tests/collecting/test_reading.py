@@ -3,13 +3,13 @@
 from pathlib import Path
 
 import pytest
-from selfplay import Selfplay
 
 from ringgossip.client import Client
 from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.collecting.target import Source
 from ringgossip.errors import OperationFailed, UsageError
+from tests.helpers.selfplay import Selfplay
 
 
 def test_missing_database_reads_as_empty(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from collected import MOVES, ask, collect, ids, make, source
 
 from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.source import Source
+from tests.helpers.collected import MOVES, ask, collect, ids, make, source
 
 VALUES = ["NULL", "'007'", "7", "7.0", "x'37'", "'München ♞'", "'a' || char(0) || 'b'"]
 

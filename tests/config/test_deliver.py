@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-from manual import TEXTS
 
 from ringgossip.config import PeerConfig, ShareFolder, load_config
 from ringgossip.errors import ConfigError, UsageError
+from tests.helpers.manual import TEXTS
 
 
 def load(tmp_path: Path, text: str) -> PeerConfig:

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from facts import Saying
 
 from ringgossip.config.hosts_file.reading import (
     AUTO_SYNC,
@@ -18,6 +17,7 @@ from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import strategy_words
+from tests.helpers.facts import Saying
 
 # A typical cluster file.
 REFERENCE = """\

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from facts import Saying
 
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
@@ -14,6 +13,7 @@ from ringgossip.config.settings import SshHost
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
+from tests.helpers.facts import Saying
 
 CLUSTER = """\
 auto_sync:

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-from facts import Saying
 
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.loading import load_config_apart
@@ -15,6 +14,7 @@ from ringgossip.config.proxy import Proxy
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
+from tests.helpers.facts import Saying
 
 # A typical node.yaml.
 EXAMPLE = """\

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from facts import says
 
 from ringgossip.config import load_config
 from ringgossip.config.yaml_nodes import Place, read_text
 from ringgossip.errors import ConfigError
+from tests.helpers.facts import says
 
 ANCHORS = "a: &a {x: 1, y: 2}\nb: &b {y: 3, z: 4}\n"
 

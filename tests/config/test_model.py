@@ -6,7 +6,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from facts import Saying
 
 import ringgossip
 from ringgossip.config import PeerConfig, ShareFolder
@@ -15,6 +14,7 @@ from ringgossip.config.settings import DiskRules, Policy
 from ringgossip.config.values import PATH, SWITCH, size
 from ringgossip.errors import UsageError
 from ringgossip.identity import Address
+from tests.helpers.facts import Saying
 
 NEW_KEY = '    burst: int = key(whole(1, 9), "a key for this test", default=2, reload=True)\n'
 PROGRAM = """

@@ -4,13 +4,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from facts import says
 
 from ringgossip.cli.config import plain
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import ConfigError
 from ringgossip.filters import Filter
 from ringgossip.node.settings import apply_reload
+from tests.helpers.facts import says
 
 WANT = '[npz, {kind: game, board_type: hex8, metadata: {run: 7}}, {kind: models, match: "a*"}, {kind: npz}]'
 

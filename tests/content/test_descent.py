@@ -1,10 +1,10 @@
 """Whether a later version has all that an earlier one had."""
 
 import pytest
-from artifacts import Origin, manifest_of
 
 from ringgossip.content.descent import Descent, descent, descent_text, is_overtaken, outlasts_expiry
 from ringgossip.content.record import EPOCH, Life
+from tests.helpers.artifacts import Origin, manifest_of
 
 ORIGIN = Origin()
 FIRST_RUN = Life(published_at=1000, modified_ns=900 * 10**6).resumed(0)

@@ -6,10 +6,10 @@ import sys
 import tracemalloc
 
 import pytest
-from floats import versions
 
 from ringgossip.content import chunks, planes
 from ringgossip.errors import PeerMisbehaved
+from tests.helpers.floats import versions
 
 if not chunks.can_compress():
     pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)

@@ -1,13 +1,13 @@
 """Rule 7 of a mirror, as a table on `Steps`: which folders lack the files of a machine."""
 
 import pytest
-from artifacts import Origin, manifest_of
 
 from ringgossip.content.order import latest, mirror_series
 from ringgossip.content.record import Life, Record
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.steps import Steps
 from ringgossip.folders.mirror.resuming import broken_step_of, resume_points
+from tests.helpers.artifacts import Origin, manifest_of
 
 
 class Catalog:

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import make_cluster, write_config
 
 import ringgossip
+from tests.helpers.peers import make_cluster, write_config
 
 
 @pytest.fixture(scope="session")

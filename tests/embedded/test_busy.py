@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, pid_of_peer, write_config
-from processes import processes_of
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.api.connection import lock_holder
+from tests.helpers.peers import PeerProcess, pid_of_peer, write_config
+from tests.helpers.processes import processes_of
+from tests.helpers.waiting import TIMEOUT, until
 
 BUSY = """
 import sys, threading, ringgossip

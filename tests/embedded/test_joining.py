@@ -9,9 +9,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from peers import PeerProcess, make_cluster, write_config
-from processes import children_of, read_proc
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.config import environment
@@ -19,6 +16,9 @@ from ringgossip.errors import PeerGone, UsageError
 from ringgossip.facade import SyncFacade
 from ringgossip.identity.authority import DAY, EARLIER
 from ringgossip.identity.tokens import make_token, read_token
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.processes import children_of, read_proc
+from tests.helpers.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.slow
 

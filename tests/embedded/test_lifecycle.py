@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import until
 
 import ringgossip
 from ringgossip.api.connection import lock_holder
 from ringgossip.embedded import attachment
 from ringgossip.errors import ConfigError, OperationFailed, PeerGone, StoreError
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 

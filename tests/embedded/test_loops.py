@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import trio
-from waiting import TIMEOUT
 
 import ringgossip
 from ringgossip.api.connection import lock_holder
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, TimedOut
 from ringgossip.events import ArtifactAnnounced
 from ringgossip.results import Artifact, Health, Member, Receipt
+from tests.helpers.waiting import TIMEOUT
 
 pytestmark = pytest.mark.slow
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, make_cluster, write_config
-from waiting import TIMEOUT, until
 
 import ringgossip
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.slow
 

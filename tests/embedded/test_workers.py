@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 import trio
-from peers import PeerProcess
-from waiting import until
 
 import ringgossip
 from ringgossip.api.connection import lock_holder
@@ -18,6 +16,8 @@ from ringgossip.embedded import attachment
 from ringgossip.errors import PeerGone, StoreError
 from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
+from tests.helpers.peers import PeerProcess
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -18,14 +18,13 @@ Files with the suffix `.pt` have a checkpoint's format, so they are never logs.
 import re
 from pathlib import Path
 
-from artifacts import Origin, manifest_of
-
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Life, Record
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.settling import Marks, Seen, Settling
+from tests.helpers.artifacts import Origin, manifest_of
 
 _SCAN_SECONDS = 0.25
 _SIZE = 1000

@@ -1,9 +1,9 @@
 """The series in which a deleted name ends. Nodes keep the last deleted checkpoint of each series."""
 
 import pytest
-from artifacts import Origin, manifest_of
 
 from ringgossip.folders.endings import Replaced, end_of
+from tests.helpers.artifacts import Origin, manifest_of
 
 
 def series(deleted, successor):

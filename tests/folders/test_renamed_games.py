@@ -3,14 +3,14 @@
 from dataclasses import replace
 
 import pytest
-from artifacts import Origin, manifest_of
-from cores import core, publish_with, quiet, world_of
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import EPOCH, Life
 from ringgossip.folders.sharing.continuations import possible_continuations
 from ringgossip.folders.sharing.successors import Ending, NewFiles, Period, Verdict, ending, has_earlier_files
 from ringgossip.protocol.catalog.drafts import draft_of, following, with_epoch
+from tests.helpers.artifacts import Origin, manifest_of
+from tests.helpers.cores import core, publish_with, quiet, world_of
 
 
 def test_record_of_json_lines_shows_that_its_name_had_an_earlier_file():

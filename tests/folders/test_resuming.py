@@ -3,13 +3,13 @@
 from types import SimpleNamespace
 
 import pytest
-from artifacts import Origin, manifest_of
 
 from ringgossip.content.chunks import hash_chunks
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Life
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.folders.mirror.resuming import earlier_pointer
+from tests.helpers.artifacts import Origin, manifest_of
 
 
 def recovered(then, now):

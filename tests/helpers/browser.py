@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import free_port
-from waiting import TIMEOUT
+
+from tests.helpers.cluster import free_port
+from tests.helpers.waiting import TIMEOUT
 
 
 class Browser:

@@ -19,7 +19,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count
 from pathlib import Path
 
-from cluster import free_port
+from tests.helpers.cluster import free_port
 
 KEY, SECRET = "DUMMYKEYFORTESTS", "dummy-secret-for-tests"
 KEYS = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}

@@ -3,9 +3,8 @@
 import os
 from pathlib import Path
 
-from stores import MIB, content
-
 from ringgossip.content.folders import Entry, Listing
+from tests.helpers.stores import MIB, content
 
 
 def write(top: Path, files: dict[str, bytes]) -> Path:

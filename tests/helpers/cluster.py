@@ -16,12 +16,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from forked import FOUNDER, Constants, Forked
-from waiting import TIMEOUT, until
-
 import ringgossip
 from ringgossip.client import Artifact, Client
 from ringgossip.identity.authority import create_cluster, enroll
+from tests.helpers.forked import FOUNDER, Constants, Forked
+from tests.helpers.waiting import TIMEOUT, until
 
 CLUSTER = "ringrift"
 

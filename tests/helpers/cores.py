@@ -7,8 +7,6 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from artifacts import CLUSTER
-
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
@@ -25,6 +23,7 @@ from ringgossip.protocol.requests.answers import DrainReport, Request, SyncRepor
 from ringgossip.protocol.settings import ProtocolSettings, ReplicaSettings, RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.artifacts import CLUSTER
 
 KB = 1000
 _tickets = count(1_000_000)

@@ -1,6 +1,6 @@
 """A table of all decoders of untrusted input, used by a quick test and by the fuzzer.
 
-python tests/helpers/decoders.py record -max_total_time=600    (with atheris installed)
+python -m tests.helpers.decoders record -max_total_time=600    (with atheris installed)
 
 Each decoder takes bytes and may raise only its declared exception.
 """
@@ -30,9 +30,6 @@ class Decoder(NamedTuple):
 
 def decoders(folder: Path) -> dict[str, Decoder]:
     """Return the table. A cluster authority is created in the empty `folder`."""
-    from artifacts import Origin, manifest_of
-    from member_network import card_of
-
     from ringgossip.api.event_messages import unpack_event
     from ringgossip.bucket import layout, patches
     from ringgossip.content import chunks, planes, sidecars
@@ -57,6 +54,8 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from ringgossip.protocol.membership.node_metadata import read_meta
     from ringgossip.wire.codec import FrameReader, decode, pack_frame
     from ringgossip.wire.control import pack, unpack, unpack_error
+    from tests.helpers.artifacts import Origin, manifest_of
+    from tests.helpers.member_network import card_of
 
     authority = create_cluster(folder / "authority", "ringrift")
     token = make_token(folder / "authority", seeds=("10.0.0.1:7946",), reads=("models",))

@@ -6,8 +6,8 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from cluster import Node
-from waiting import until
+from tests.helpers.cluster import Node
+from tests.helpers.waiting import until
 
 
 def text(path: Path) -> str | None:

@@ -15,10 +15,9 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 
-from waiting import TIMEOUT
-
 import ringgossip
 from ringgossip.cli import main
+from tests.helpers.waiting import TIMEOUT
 
 Constants = Mapping[str, object]  # new values of module constants, by dotted name
 

@@ -6,11 +6,10 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from database_image import image_of
-from stores import content, fill, manifest_of, record_of
-
 from ringgossip.content.record import Record
 from ringgossip.storage.store import Store
+from tests.helpers.database_image import image_of
+from tests.helpers.stores import content, fill, manifest_of, record_of
 
 CHUNK = 64 * 1024
 

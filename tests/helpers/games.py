@@ -7,8 +7,6 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from waiting import until
-
 from ringgossip.cli.demo.data import (
     add_games,
     count_committed,
@@ -16,6 +14,7 @@ from ringgossip.cli.demo.data import (
     finish_games,
     read_committed,
 )
+from tests.helpers.waiting import until
 
 __all__ = [
     "add_games",

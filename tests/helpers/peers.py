@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from forked import FOUNDER, Forked
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.client import Client
 from ringgossip.errors import PeerGone
 from ringgossip.identity.authority import create_cluster, enroll
+from tests.helpers.forked import FOUNDER, Forked
+from tests.helpers.waiting import TIMEOUT, until
 
 CLUSTER = "ringrift"
 

@@ -4,9 +4,6 @@ from collections.abc import Container, Iterable
 from random import Random
 from typing import Any
 
-from artifacts import Origin
-from cores import rules_of
-
 from ringgossip.config import Bandwidth
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -29,6 +26,8 @@ from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import BreakerSettings, DownloadSettings, RuleSettings
 from ringgossip.wire.messages import GetChunks, GetPages, Message, Page
+from tests.helpers.artifacts import Origin
+from tests.helpers.cores import rules_of
 
 LINK_ID = LinkId(1)
 

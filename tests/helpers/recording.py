@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import trio
-from waiting import until_async
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.events import Event
@@ -36,6 +35,7 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.wire.messages import Hello, Message
 from ringgossip.wire.seal import Opener, Sealer
+from tests.helpers.waiting import until_async
 
 HELLO = Hello(1, 1, b"nonce---", b"card")
 

@@ -9,10 +9,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster import free_port
-from waiting import TIMEOUT, until
-
 import ringgossip
+from tests.helpers.cluster import free_port
+from tests.helpers.waiting import TIMEOUT, until
 
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
 

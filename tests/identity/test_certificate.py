@@ -11,7 +11,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
-from facts import Saying
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,6 +23,7 @@ from ringgossip.identity.certificate import (
     fingerprint_prefix,
 )
 from ringgossip.identity.files import single_pem
+from tests.helpers.facts import Saying
 
 
 def certificate_in(folder: Path) -> NodeCertificate:

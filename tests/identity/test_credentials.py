@@ -14,13 +14,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import NameOID
-from facts import Saying
-from waiting import TIMEOUT
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.credentials import Credentials, why_refused
 from ringgossip.identity.files import private_pem
+from tests.helpers.facts import Saying
+from tests.helpers.waiting import TIMEOUT
 
 
 @pytest.fixture

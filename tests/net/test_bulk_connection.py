@@ -10,9 +10,6 @@ import pytest
 import trio
 import trio.testing
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESOCB3
-from facts import Saying
-from recording import Node, open_node
-from waiting import TIMEOUT, until_async
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.net import links as links_module
@@ -22,6 +19,9 @@ from ringgossip.net.bulk_connection import MAGIC, BulkConnection
 from ringgossip.net.segments import Head
 from ringgossip.protocol.core import LINK, Send
 from ringgossip.wire.messages import GetChunks, Interest
+from tests.helpers.facts import Saying
+from tests.helpers.recording import Node, open_node
+from tests.helpers.waiting import TIMEOUT, until_async
 
 KEY = bytes(range(32))
 MEGABYTE = 1 << 20

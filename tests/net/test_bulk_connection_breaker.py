@@ -5,8 +5,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from peers import CLUSTER, make_cluster
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.events import BulkConnectionFailed
@@ -16,6 +14,8 @@ from ringgossip.net.body_cipher import BodySealer, quickest_cipher
 from ringgossip.net.links import Links
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
+from tests.helpers.peers import CLUSTER, make_cluster
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio]
 

@@ -5,13 +5,13 @@ import time
 
 import pytest
 import trio
-from facts import Saying
-from recording import open_node
-from waiting import TIMEOUT
 
 from ringgossip.identity import Address
 from ringgossip.protocol.core import DATAGRAM, Send
 from ringgossip.wire.messages import DialMe, News
+from tests.helpers.facts import Saying
+from tests.helpers.recording import open_node
+from tests.helpers.waiting import TIMEOUT
 
 pytestmark = pytest.mark.trio
 

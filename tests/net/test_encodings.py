@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 
 import pytest
-from floats import versions
 
 from ringgossip.content import chunks, planes
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks
 from ringgossip.net.outbox import Outbox
 from ringgossip.protocol.core import SendChunk
+from tests.helpers.floats import versions
 
 if not chunks.can_compress():
     pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)

@@ -4,9 +4,6 @@ import os
 from pathlib import Path
 
 import pytest
-from peers import CLUSTER
-from recording import open_node
-from waiting import until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Forward
@@ -14,6 +11,9 @@ from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.protocol.membership.node_metadata import https_port, our_abilities
+from tests.helpers.peers import CLUSTER
+from tests.helpers.recording import open_node
+from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.trio
 

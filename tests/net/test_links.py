@@ -11,9 +11,6 @@ from types import SimpleNamespace
 import pytest
 import trio
 import trio.testing
-from facts import Saying, says
-from recording import Node, open_node
-from waiting import TIMEOUT, until_async
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import Address
@@ -23,6 +20,9 @@ from ringgossip.net.tls import TlsStream
 from ringgossip.protocol.core import LINK, CloseLink, Dial, LinkId, Send, SendChunk
 from ringgossip.wire.codec import encode, pack_frame
 from ringgossip.wire.messages import CatalogRoot, ChunkPiece, Hello
+from tests.helpers.facts import Saying, says
+from tests.helpers.recording import Node, open_node
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 

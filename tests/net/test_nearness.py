@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from recording import open_node
 
 from ringgossip.identity import Address
 from ringgossip.net import nearness
@@ -12,6 +11,7 @@ from ringgossip.net.ports import open_ports
 from ringgossip.net.tunnels import Interface, interfaces
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.membership.node_metadata import NEAREST
+from tests.helpers.recording import open_node
 
 VPN, LAN, FAST_LAN = "127.0.0.1", "127.0.0.2", "127.0.0.3"
 ETHERNET, TUN = 0x1043, 0x10D1  # the flags that Linux shows

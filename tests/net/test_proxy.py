@@ -7,11 +7,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from peers import CLUSTER
-from recording import Node, open_node
-from socks import SocksProxy
-from tcp_only import TcpOnly
-from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.status import _text
 from ringgossip.config import PeerConfig
@@ -26,6 +21,11 @@ from ringgossip.net.sockets import Resolver
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.core import Dial, Knock
 from ringgossip.protocol.reachability import answer_to
+from tests.helpers.peers import CLUSTER
+from tests.helpers.recording import Node, open_node
+from tests.helpers.socks import SocksProxy
+from tests.helpers.tcp_only import TcpOnly
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 

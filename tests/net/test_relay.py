@@ -6,11 +6,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from facts import Saying
-from peer_configs import config as config
-from peers import CLUSTER
-from recording import Node, open_node
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Forward
@@ -20,6 +15,11 @@ from ringgossip.node.monitoring.single_relay import single_relay
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.routing import routes_of
 from ringgossip.protocol.core import NEVER, Dial
+from tests.helpers.facts import Saying
+from tests.helpers.peer_configs import config as config
+from tests.helpers.peers import CLUSTER
+from tests.helpers.recording import Node, open_node
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 

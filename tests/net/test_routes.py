@@ -5,14 +5,14 @@ from functools import partial
 
 import pytest
 import trio
-from facts import says
-from recording import open_node
 
 from ringgossip.identity import Address
 from ringgossip.net import routes
 from ringgossip.net.routes import Ranking
 from ringgossip.net.sockets import connect
 from ringgossip.protocol.core import Dial
+from tests.helpers.facts import says
+from tests.helpers.recording import open_node
 
 HERE, THERE = Dial(Address("127.0.0.1", 1), None), Dial(Address("127.0.0.1", 2), None)
 

@@ -5,8 +5,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from peers import CLUSTER
-from waiting import until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.content.runs import MAX_RUN_BYTES
@@ -17,6 +15,8 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.download.bodies import Bodies
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.upload.serving import Serving
+from tests.helpers.peers import CLUSTER
+from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.trio
 CHUNK, CHUNKS, DAMAGED = 65536, 129, {5, 40, 75, 110}

@@ -7,9 +7,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from peers import CLUSTER
-from sshd import AVAILABLE, Sshd, there
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import SshHost
@@ -19,6 +16,9 @@ from ringgossip.net.routes.ssh import SshRoute, command_of
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.core import Dial
 from ringgossip.service.host import open_peer
+from tests.helpers.peers import CLUSTER
+from tests.helpers.sshd import AVAILABLE, Sshd, there
+from tests.helpers.waiting import TIMEOUT, until_async
 
 BOB = PeerId(b"b" * 32)
 NOWHERE = Address("127.0.0.1", 9)

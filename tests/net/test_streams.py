@@ -8,8 +8,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from recording import Node, open_node
-from waiting import until_async
 
 from ringgossip.config import Streams
 from ringgossip.content.chunks import hash_bytes
@@ -20,6 +18,8 @@ from ringgossip.net.path import RoundTripTime
 from ringgossip.net.streams import StreamBudget
 from ringgossip.net.tcp import congestion_control, tcp_info, unread_for, use_bbr
 from ringgossip.protocol.upload.stream_count import FIRST
+from tests.helpers.recording import Node, open_node
+from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.trio
 MEGABYTE = 2**20

@@ -8,7 +8,6 @@ import time
 import pytest
 import trio
 import trio.testing
-from waiting import TIMEOUT, until_async
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
@@ -19,6 +18,7 @@ from ringgossip.net.ports import open_ports
 from ringgossip.net.sockets import FAILURE_FACTOR, KEPT_FAILURE, MAX_WAITING, Resolver
 from ringgossip.net.tcp import tcp_info
 from ringgossip.net.thread_pools import PAUSE, Batches, Mailbox, Workers, one_by_one
+from tests.helpers.waiting import TIMEOUT, until_async
 
 
 @pytest.fixture

@@ -6,9 +6,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from facts import Saying
-from selfplay import Selfplay
-from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Collect
@@ -18,6 +15,9 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.store import Store
+from tests.helpers.facts import Saying
+from tests.helpers.selfplay import Selfplay
+from tests.helpers.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 

@@ -3,9 +3,9 @@
 from contextlib import nullcontext
 
 import pytest
-from artifacts import Origin, manifest_of
 
 from ringgossip.node.cut_models import Expectation, Stump, check_save
+from tests.helpers.artifacts import Origin, manifest_of
 
 
 @pytest.mark.parametrize(

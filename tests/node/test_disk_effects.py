@@ -5,13 +5,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from artifacts import Origin, manifest_of
-from facts import Saying
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.protocol.core import Persist, PersistCertificate, Tell, VerifyRecords
+from tests.helpers.artifacts import Origin, manifest_of
+from tests.helpers.facts import Saying
 
 ORIGIN = Origin()
 

@@ -11,9 +11,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import trio
-from facts import says
-from peer_configs import config as config
-from waiting import until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.errors import CredentialsError, UsageError
@@ -26,6 +23,9 @@ from ringgossip.net.tls import Handshaker, Refused, Verified
 from ringgossip.node import token_start, wall_clock
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.service.host import open_peer
+from tests.helpers.facts import says
+from tests.helpers.peer_configs import config as config
+from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.trio
 

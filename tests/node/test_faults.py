@@ -4,9 +4,6 @@ import os
 
 import pytest
 import trio
-from facts import says
-from peers import CLUSTER, make_cluster
-from waiting import TIMEOUT, until_async
 
 from ringgossip._base.compat import ExceptionGroup
 from ringgossip.config import PeerConfig, ShareFolder
@@ -17,6 +14,9 @@ from ringgossip.node.faults import Faults
 from ringgossip.node.housekeeping import Housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import Publisher
+from tests.helpers.facts import says
+from tests.helpers.peers import CLUSTER, make_cluster
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 

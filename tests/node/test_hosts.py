@@ -3,11 +3,11 @@
 import os
 
 import pytest
-from peer_configs import config as config
 
 from ringgossip.config.settings import Termination
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.membership.node_metadata import DRAINED
+from tests.helpers.peer_configs import config as config
 
 pytestmark = pytest.mark.trio
 

@@ -6,9 +6,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from facts import says
-from peer_configs import config as config
-from waiting import TIMEOUT, until_async
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Scrub
@@ -20,6 +17,9 @@ from ringgossip.identity.tokens import join, make_token
 from ringgossip.node import housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
+from tests.helpers.facts import says
+from tests.helpers.peer_configs import config as config
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 import trio
 from click.testing import CliRunner
-from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.app import app
 from ringgossip.cli.peer_options import folder_flags
@@ -24,6 +23,7 @@ from ringgossip.identity.tokens import Token, make_token
 from ringgossip.node.joining import Joining
 from ringgossip.node.sharing.shares import flush_all
 from ringgossip.service.host import open_peer
+from tests.helpers.waiting import TIMEOUT, until_async
 
 
 @pytest.fixture(scope="module")

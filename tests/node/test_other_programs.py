@@ -4,8 +4,6 @@ import os
 from pathlib import Path
 
 import pytest
-from checkpoints import write
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import DiskRules, Scrub
@@ -15,6 +13,8 @@ from ringgossip.node import housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.storage.published import sources
+from tests.helpers.checkpoints import write
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 DATA = os.urandom(200_000)

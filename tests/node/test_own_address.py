@@ -4,8 +4,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from peer_configs import config as config
-from waiting import until_async
 
 from ringgossip.identity import Address
 from ringgossip.identity.authority import create_cluster, enroll
@@ -15,6 +13,8 @@ from ringgossip.node import own_address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.settings import facts_of
 from ringgossip.protocol.membership.node_metadata import NEAREST
+from tests.helpers.peer_configs import config as config
+from tests.helpers.waiting import until_async
 
 DEFAULT = own_address.OUTSIDE[0]
 ANY = Address("0.0.0.0", 7946)

@@ -4,13 +4,13 @@ import os
 
 import pytest
 import trio
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Bandwidth, DiskRules
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 

@@ -14,8 +14,6 @@ from pathlib import Path
 import pytest
 import trio
 import trio.testing
-from games import large_games
-from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.status import _text
 from ringgossip.config import PeerConfig, ShareFolder
@@ -39,6 +37,8 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.protocol.catalog.authorship import ALONE
 from ringgossip.storage.store import Store
+from tests.helpers.games import large_games
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 

@@ -6,13 +6,13 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 import trio.testing
-from peers import CLUSTER, make_cluster
-from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import Publication
+from tests.helpers.peers import CLUSTER, make_cluster
+from tests.helpers.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 

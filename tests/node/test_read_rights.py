@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import trio
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Bandwidth, DiskRules, RetentionRule
@@ -25,6 +24,7 @@ from ringgossip.node.peer import Peer
 from ringgossip.protocol.core import LINK, Send
 from ringgossip.service.host import open_peer
 from ringgossip.wire.messages import GetChunks, GetPages, Have, Interest, NoChunks, Page
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 

@@ -9,8 +9,6 @@ from collections import Counter
 
 import pytest
 import trio
-from replaying import RecordedCore, differences, recorder
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import DiskRules
@@ -19,6 +17,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.simulation.faults.builtin import BadWeather
 from ringgossip.simulation.world import World
+from tests.helpers.replaying import RecordedCore, differences, recorder
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.slow
 

@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 import trio
-from facts import says
-from peer_configs import config as config
-from waiting import until_async
 
 from ringgossip.cli.doctor import check_peer, check_seeds
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.service.host import open_peer
+from tests.helpers.facts import says
+from tests.helpers.peer_configs import config as config
+from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.trio
 

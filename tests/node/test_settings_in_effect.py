@@ -8,11 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from artifacts import manifest_of, peer
-from cores import core
-from peers import CLUSTER, make_cluster
-from puller import Puller
-from waiting import until_async
 
 from ringgossip.config import PeerConfig, ShareFolder, load_config
 from ringgossip.content.catalog import Catalog
@@ -26,6 +21,11 @@ from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.storage.files.disk import Signature
 from ringgossip.wire.messages import GetChunks
+from tests.helpers.artifacts import manifest_of, peer
+from tests.helpers.cores import core
+from tests.helpers.peers import CLUSTER, make_cluster
+from tests.helpers.puller import Puller
+from tests.helpers.waiting import until_async
 
 A = peer(1)
 SMALL = "cluster: ringrift\nnode: gpu-1\ndata: /d\ncredentials: /c\n"

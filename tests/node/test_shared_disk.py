@@ -4,12 +4,12 @@ import os
 from pathlib import Path
 
 import pytest
-from checkpoints import folder_content, write
-from stores import MIB, content, manifest_of, record_of
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.node.shared_disk import SharedDisk, mount_of
+from tests.helpers.checkpoints import folder_content, write
+from tests.helpers.stores import MIB, content, manifest_of, record_of
 
 DATA = content(2 * MIB + 17)
 PLACE = "node-1/replicas/net.bin"

@@ -8,13 +8,13 @@ from threading import Thread
 
 import pytest
 import trio
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config.settings import Termination
 from ringgossip.errors import OperationFailed
 from ringgossip.events import Event, TerminationNoticesUnavailable
 from ringgossip.node import termination
 from ringgossip.node.termination import provider_notices, url_notices, watch_termination
+from tests.helpers.waiting import TIMEOUT, until_async
 
 
 class Metadata(ThreadingHTTPServer):

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 import trio
-from peer_configs import config as config
-from peers import PeerProcess, make_cluster, write_config
-from waiting import TIMEOUT, until, until_async
 
 import ringgossip
 from ringgossip.config import ShareFolder
 from ringgossip.identity import Address
 from ringgossip.service.host import open_peer
+from tests.helpers.peer_configs import config as config
+from tests.helpers.peers import PeerProcess, make_cluster, write_config
+from tests.helpers.waiting import TIMEOUT, until, until_async
 
 GAME = '{"winner": 1}\n'
 

@@ -1,11 +1,10 @@
 """Misbehaving peers cannot flood the log."""
 
-from artifacts import peer
-
 from ringgossip.cli.event_text import sentence
 from ringgossip.events import PeerProtocolError, StrangerRefused
 from ringgossip.protocol.core import NEVER, LimitHit, Tell
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
+from tests.helpers.artifacts import peer
 
 
 def test_repeated_warning_is_rate_limited() -> None:

@@ -1,10 +1,9 @@
 """Gossip key rotation reaches every member, including absent ones, without any being declared dead."""
 
-from cores import core, world_of
-
 from ringgossip.events import PeerLost
 from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.cores import core, world_of
 
 
 def keys(world: World) -> list[tuple[int, bool]]:

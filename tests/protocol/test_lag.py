@@ -3,7 +3,6 @@
 from collections import Counter
 
 import pytest
-from cores import core, holders, world_of
 
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.peer import PeerCore
@@ -11,6 +10,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.upload.compression import SLOW_LINE, Line, is_slow
 from ringgossip.simulation.net.network import Constant, Weather
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.cores import core, holders, world_of
 
 RECEIVERS, CHUNKS = 9, 100
 LOCAL, LONG = 0.0001, 0.04  # one-way delays

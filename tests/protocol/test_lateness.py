@@ -1,7 +1,6 @@
 """Lag counts what a node wants and lacks, on both sides, but neither backup copies nor lost artifacts."""
 
 import pytest
-from cores import core
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Bandwidth
@@ -10,6 +9,7 @@ from ringgossip.protocol.lateness import Lateness, Timeline
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.cores import core
 
 
 class Pair:

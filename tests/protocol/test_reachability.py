@@ -1,7 +1,6 @@
 """Reachability checks (dial-back and echo), which must not let a peer direct dials at a third party."""
 
 import pytest
-from cores import core, quiet, world_of
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.protocol.core import LINK, Knock, Send
@@ -19,6 +18,7 @@ from ringgossip.simulation.world import World
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, KnockWanted
 from ringgossip.wire.seal import OVERHEAD_BYTES
+from tests.helpers.cores import core, quiet, world_of
 
 TOKEN = bytes(16)
 

@@ -5,12 +5,12 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from facts import says
 
 from ringgossip.config import PeerConfig
 from ringgossip.errors import UsageError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import ProtocolSettings, setting_types, settings_of
+from tests.helpers.facts import says
 
 DEFAULTS = ProtocolSettings()
 

@@ -1,16 +1,13 @@
-"""The import path of the checker's modules, and the folder in which a test runs commands."""
+"""The folder in which a test runs commands."""
 
 import os
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-pytest.register_assert_rewrite("sandbox", "stored")
+pytest.register_assert_rewrite("tests.released.sandbox", "tests.released.stored")
 
-from sandbox import Sandbox  # noqa: E402
+from tests.released.sandbox import Sandbox  # noqa: E402
 
 # These would configure a peer, or lead it off this machine.
 _FOREIGN = (

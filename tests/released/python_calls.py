@@ -20,13 +20,13 @@ from unittest.mock import patch
 
 import pytest
 import trio
-from contents import model, save
-from surface import Facts
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip import facade
 from ringgossip.errors import TimedOut
+from tests.helpers.waiting import TIMEOUT, until
+from tests.released.contents import model, save
+from tests.released.surface import Facts
 
 AWAITED = {
     "publish",

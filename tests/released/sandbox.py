@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from cluster import free_port
-from forked import Constants, Forked
-from waiting import TIMEOUT, until
+from tests.helpers.cluster import free_port
+from tests.helpers.forked import Constants, Forked
+from tests.helpers.waiting import TIMEOUT, until
 
 HERE = Path(__file__).resolve().parent
 HOST = "127.0.0.1"

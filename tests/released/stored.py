@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from blake3 import blake3
-from contents import by_target, change
-from sandbox import HERE, Sandbox, becomes
-from waiting import TIMEOUT, until
 
 from ringgossip.client import Client
+from tests.helpers.waiting import TIMEOUT, until
+from tests.released.contents import by_target, change
+from tests.released.sandbox import HERE, Sandbox, becomes
 
 _PATH_COLUMNS = {
     "holdings": "path",

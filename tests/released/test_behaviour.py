@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 import yaml
-from releases import ADMITTED
 
 from ringgossip.config.settings import DeliverRule, RetentionRule, ShareFolder
+from tests.helpers.releases import ADMITTED
 from tests.released.behaviour.playing import SETUPS, Seen, play, setups_of
 
 HERE = Path(__file__).parent

@@ -14,8 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import free_port
-from contents import (
+
+from tests.helpers.cluster import free_port
+from tests.helpers.forked import EarlierDate
+from tests.helpers.waiting import TIMEOUT, until
+from tests.released.contents import (
     append,
     by_bytes,
     by_games,
@@ -32,10 +35,8 @@ from contents import (
     select,
     write,
 )
-from forked import EarlierDate
-from sandbox import HOST, Sandbox, becomes, get
-from stored import Stored, like
-from waiting import TIMEOUT, until
+from tests.released.sandbox import HOST, Sandbox, becomes, get
+from tests.released.stored import Stored, like
 
 pytestmark = pytest.mark.slow
 

@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node
-from contents import model, save
-from sandbox import Sandbox
-from waiting import TIMEOUT, until
 
 from ringgossip.identity.authority import create_cluster
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.waiting import TIMEOUT, until
+from tests.released.contents import model, save
+from tests.released.sandbox import Sandbox
 
 FULL_DISK = {"disk": {"floor_bytes": 2**60}}
 ANY_DISK = {"disk": {"stop_percent": 100}}  # The disk that runs the tests may be over the default limit.

@@ -17,15 +17,15 @@ from typing import Any
 
 import click
 import pytest
-from cluster import free_port
-from contents import change, model, play, save
-from forked import FOUNDER
-from sandbox import HERE, HOST, Sandbox, get
-from surface import RECORDED, Facts, accepts
-from waiting import TIMEOUT, until
 
 from ringgossip.cli.app import app
 from ringgossip.simulation import read_story
+from tests.helpers.cluster import free_port
+from tests.helpers.forked import FOUNDER
+from tests.helpers.waiting import TIMEOUT, until
+from tests.released.contents import change, model, play, save
+from tests.released.sandbox import HERE, HOST, Sandbox, get
+from tests.released.surface import RECORDED, Facts, accepts
 
 CONFIGURATIONS = ("node.yaml", "variables: ")
 PAGES = ("/", "/health", "/status", "/metrics", "/cluster", "/cluster/live", "/cluster/artifacts")
@@ -80,8 +80,8 @@ def test_configurations_keep_their_meaning(sandbox: Sandbox, version: str) -> No
 
 
 def run_program(sandbox: Sandbox, name: str, *arguments: str) -> str:
-    paths = os.pathsep.join(map(str, (HERE.parents[1], HERE.parent / "helpers")))
-    command, environment = [sys.executable, HERE / name, *arguments], os.environ | {"PYTHONPATH": paths}
+    command = [sys.executable, HERE / name, *arguments]
+    environment = os.environ | {"PYTHONPATH": str(HERE.parents[1])}
     return subprocess.check_output(command, cwd=sandbox.root, env=environment, text=True, timeout=3 * TIMEOUT)
 
 

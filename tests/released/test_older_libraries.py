@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 import trio
-from releases import ADMITTED, python_of
-from sandbox import HERE, HOST, Sandbox
-from waiting import TIMEOUT
 
 from ringgossip import events
 from ringgossip.api.event_messages import events_in, pack_event
 from ringgossip.config import load_config
 from ringgossip.service.host import open_peer
+from tests.helpers.releases import ADMITTED, python_of
+from tests.helpers.waiting import TIMEOUT
+from tests.released.sandbox import HERE, HOST, Sandbox
 
 VERSIONS = ADMITTED[1:]
 EVERY_EVENT = {

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from contents import play, save
-from releases import python_of
-from sandbox import HERE, Sandbox
 from test_older_libraries import configure
-from waiting import TIMEOUT, until
 
 import ringgossip
+from tests.helpers.releases import python_of
+from tests.helpers.waiting import TIMEOUT, until
+from tests.released.contents import play, save
+from tests.released.sandbox import HERE, Sandbox
 
 pytestmark = pytest.mark.slow
 

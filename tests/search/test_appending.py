@@ -10,9 +10,9 @@ from unittest import mock
 
 import pytest
 import trio
-from waiting import until_async
 
 from ringgossip.storage.delivery import delivery
+from tests.helpers.waiting import until_async
 from tests.search.game_folders import PLAYER, TRAINER, games, play
 from tests.search.game_pairs import GAMES, PAIR, warnings
 from tests.search.scenarios import on

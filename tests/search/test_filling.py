@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 import trio
-from waiting import until_async
 
 from ringgossip._base import disks
 from ringgossip._base.disk_use import Inodes
 from ringgossip.config.settings import Keep
 from ringgossip.storage.files import disk
+from tests.helpers.waiting import until_async
 from tests.search import game_folders
 from tests.search.scenarios import on, problems
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from waiting import until_async
 
 from ringgossip.node.monitoring import health
 from ringgossip.protocol.catalog.delivered import Content
@@ -19,6 +18,7 @@ from ringgossip.storage.delivery.ownership import Found
 from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.incoming.reuse import Reuse
 from ringgossip.storage.incoming.spares import Spares
+from tests.helpers.waiting import until_async
 from tests.search.files import labels_in
 from tests.search.game_pairs import GAMES
 from tests.search.machine import Machine

@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 import trio
-from waiting import until_async
 
 from ringgossip._base import passes
 from ringgossip.node.monitoring import artifact_counts
@@ -18,6 +17,7 @@ from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.protocol.replicas.redundancy import repair
 from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.storage.store import Store
+from tests.helpers.waiting import until_async
 from tests.search.scenarios import on, problems
 from tests.search.virtual_time import real_sleep
 

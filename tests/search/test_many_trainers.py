@@ -12,13 +12,13 @@ from unittest import mock
 import pytest
 import trio
 import yaml
-from waiting import until_async
 
 import ringgossip
 from ringgossip.content.saves import partners_of
 from ringgossip.events import AuthorChanged
 from ringgossip.identity.authority import retire
 from ringgossip.storage.published.private_copies import PrivateCopies
+from tests.helpers.waiting import until_async
 from tests.search.scenarios import MODELS, on, problems
 
 pytestmark = pytest.mark.linux

@@ -11,13 +11,13 @@ from unittest import mock
 
 import pytest
 import trio
-from waiting import until_async
 
 from ringgossip._base.clock import wall_time
 from ringgossip.errors import TimedOut
 from ringgossip.folders.sharing.copies import Copies
 from ringgossip.node.publisher import Publisher
 from ringgossip.storage.delivery import equal_files, old_copies
+from tests.helpers.waiting import until_async
 from tests.node.bucket_restores import add_bucket
 from tests.search.game_folders import (
     GAMES,

@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 import trio
-from waiting import until_async
 
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import INTERVAL
+from tests.helpers.waiting import until_async
 from tests.search.game_folders import PLAIN_PLAYER, TRAINER, files, games, play
 from tests.search.scenarios import on, problems
 

@@ -8,9 +8,9 @@ from unittest.mock import patch
 
 import pytest
 import trio
-from stores import MIB, content, fill, manifest_of, record_of
 
 from ringgossip.errors import TimedOut
+from tests.helpers.stores import MIB, content, fill, manifest_of, record_of
 from tests.search.quiet import until_quiet
 from tests.search.scenarios import Start, on
 

@@ -5,12 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import CLUSTER, make_cluster
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import DiskRules
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
+from tests.helpers.peers import CLUSTER, make_cluster
 
 
 @pytest.fixture(scope="session")

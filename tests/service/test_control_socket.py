@@ -15,8 +15,6 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
-from facts import says
-from waiting import TIMEOUT
 
 from ringgossip.api.connection import Connection, PeerNotRunning
 from ringgossip.config import PeerConfig
@@ -31,6 +29,8 @@ from ringgossip.service.control_socket import (
 from ringgossip.service.host import open_peer
 from ringgossip.service.socket_path import bound_socket
 from ringgossip.wire.control import MAX_REQUEST, Lines
+from tests.helpers.facts import says
+from tests.helpers.waiting import TIMEOUT
 
 Make = Callable[..., PeerConfig]
 

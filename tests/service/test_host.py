@@ -11,8 +11,6 @@ from typing import Any
 
 import pytest
 import trio
-from cluster import free_port
-from waiting import TIMEOUT, until_async
 
 import ringgossip
 from ringgossip._base.compat import ExceptionGroup
@@ -23,6 +21,8 @@ from ringgossip.errors import OperationFailed, PeerGone, StoreError
 from ringgossip.identity import Address
 from ringgossip.net.ports import open_ports
 from ringgossip.service.pages import policy
+from tests.helpers.cluster import free_port
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio]
 

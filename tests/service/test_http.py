@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from waiting import TIMEOUT
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
@@ -21,6 +20,7 @@ from ringgossip.service.http import (
     status_port,
     text_page,
 )
+from tests.helpers.waiting import TIMEOUT
 
 pytestmark = pytest.mark.trio
 

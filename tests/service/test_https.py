@@ -18,9 +18,6 @@ from typing import Any
 
 import pytest
 import trio
-from browser import browsing
-from peers import CLUSTER
-from waiting import until
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Budget
@@ -29,6 +26,9 @@ from ringgossip.identity import Address
 from ringgossip.identity.authority import create_cluster, enroll, retire
 from ringgossip.node.peer import Peer
 from ringgossip.service.host import open_peer
+from tests.helpers.browser import browsing
+from tests.helpers.peers import CLUSTER
+from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from facts import says
 
 from ringgossip.cli import main
 from ringgossip.errors import ConfigError
@@ -15,6 +14,7 @@ from ringgossip.simulation.net.network import read_matrix
 from ringgossip.simulation.stories.arrivals import read_arrivals
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
+from tests.helpers.facts import says
 
 STORY = """
 peers: [{count: 3, role: training}, {arrivals: spot.csv, ephemeral: true}]

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from facts import Saying
 
 from ringgossip.events import ArtifactCompleted
 from ringgossip.simulation.checks.invariants import Quiet, copy_problems, data_problems, view_problems
@@ -12,6 +11,7 @@ from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import CatalogRoot
+from tests.helpers.facts import Saying
 
 NAME = "models/peer-0/best.pth"
 

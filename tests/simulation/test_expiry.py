@@ -1,12 +1,12 @@
 """Certificate expiry excludes a node, without membership flapping when clocks differ."""
 
 import pytest
-from facts import Saying
 
 from ringgossip.events import Event, PeerLost, PeerRecovered, PeerSuspected, StrangerRefused
 from ringgossip.protocol.membership.member_states import LENIENT
 from ringgossip.simulation import World
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.facts import Saying
 
 pytestmark = pytest.mark.slow
 

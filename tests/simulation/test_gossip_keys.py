@@ -1,11 +1,11 @@
 """The gossip key is required on links as well as for datagrams, and can be rotated."""
 
 import pytest
-from facts import says
 
 from ringgossip.events import GossipKeysRefused, PeerLost, StrangerRefused
 from ringgossip.simulation import World
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.facts import says
 
 
 def test_valid_certificate_without_gossip_key_is_refused() -> None:

@@ -10,13 +10,13 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from facts import says
 
 from ringgossip.errors import UsageError
 from ringgossip.simulation import World, read_story, run_story
 from ringgossip.simulation.stories.story import Story
 from ringgossip.simulation.sweep import sweep
 from ringgossip.wire.messages import News
+from tests.helpers.facts import says
 
 STORY = """
 peers: 12

@@ -4,13 +4,13 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from facts import says
 
 from ringgossip.errors import ConfigError
 from ringgossip.simulation.net.network import read_matrix
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
+from tests.helpers.facts import says
 
 STORY = """
 peers: [{name: a}, {count: 2, name: b, region: eu}, {name: c, provider: us}]

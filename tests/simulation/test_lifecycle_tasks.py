@@ -2,10 +2,10 @@
 
 import pytest
 import yaml
-from lifecycle_stories import Ending, play, short
 
 from ringgossip.errors import ConfigError, OperationFailed
 from ringgossip.simulation.stories.schema import story_of
+from tests.helpers.lifecycle_stories import Ending, play, short
 
 SHARES = "share: [{kind: models}, {kind: games}]"
 

@@ -9,7 +9,8 @@ import subprocess
 import sys
 
 import pytest
-import replay
+
+from tests.helpers import replay
 
 # Other Python versions with the dependencies installed, as set up by `.ci/run`.
 OTHERS = [path for path in os.environ.get("RINGGOSSIP_OTHER_PYTHONS", "").split(os.pathsep) if path]

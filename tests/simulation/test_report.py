@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from browser import Browser, browsing
-from waiting import until
 
 from ringgossip.events import PeerSuspected
 from ringgossip.kinds import KINDS
@@ -23,6 +21,8 @@ from ringgossip.simulation.report.charts import lanes, matrix, number_text, shor
 from ringgossip.simulation.report.timeline import RunReport, Samples, collect, uses
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.browser import Browser, browsing
+from tests.helpers.waiting import until
 
 
 def a_run(seed: int, passed: bool = True) -> RunReport:

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from facts import says
 
 from ringgossip.errors import ConfigError
 from ringgossip.simulation.faults import Fault
@@ -16,6 +15,7 @@ from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.stories.story import Publish
 from ringgossip.simulation.world import World
+from tests.helpers.facts import says
 
 STORIES = sorted((Path(__file__).parents[2] / "simulations").glob("*.yaml"))
 

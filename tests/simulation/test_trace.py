@@ -5,7 +5,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from facts import says
 
 from ringgossip.cli import main
 from ringgossip.errors import UsageError
@@ -15,6 +14,7 @@ from ringgossip.simulation.kernel import KIND_NAMES, Trace, TraceLine
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.stories.story import Promises, Story
+from tests.helpers.facts import says
 
 Captured = pytest.CaptureFixture[str]
 

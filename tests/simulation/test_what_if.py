@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from facts import Saying, says
 
 from ringgossip.cli.simulate.seeds import run_text
 from ringgossip.errors import ConfigError
@@ -12,6 +11,7 @@ from ringgossip.simulation.faults.plans import as_data
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story, suppose
 from ringgossip.simulation.stories.story import Publish, Terminate
+from tests.helpers.facts import Saying, says
 
 HOSTS = """
 sync_routing: {replication_target: 1}

@@ -8,8 +8,6 @@ from contextlib import closing
 from itertools import count
 from pathlib import Path
 
-from artifacts import Origin
-
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Life
@@ -22,6 +20,7 @@ from ringgossip.storage.delivery.order import (
 )
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.folders import FolderFiles, list_folder
+from tests.helpers.artifacts import Origin
 
 CHUNK = 65536
 AUTHOR = Origin()

@@ -7,9 +7,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from games import create_games_db
-from processes import open_files
-from stores import MIB, content, fill, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import ChunkChanged, read_at
@@ -17,6 +14,9 @@ from ringgossip.storage.holdings import reader
 from ringgossip.storage.incoming import reuse
 from ringgossip.storage.index.connection import explain
 from ringgossip.storage.store import Store
+from tests.helpers.games import create_games_db
+from tests.helpers.processes import open_files
+from tests.helpers.stores import MIB, content, fill, manifest_of, publish, read_all, receive, record_of
 
 
 def failing_once(call, number: int):  # type: ignore[no-untyped-def]

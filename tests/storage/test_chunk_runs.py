@@ -5,11 +5,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from stores import content, fill, flip, manifest_of, receive, record_of
 
 from ringgossip.content.runs import RunDamaged
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
+from tests.helpers.stores import content, fill, flip, manifest_of, receive, record_of
 
 CHUNK = 4096
 DATA = content(5 * CHUNK + 100)

@@ -16,9 +16,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from checkpoints import folder_content
-from stores import bits, content, fill, manifest_of, record_of
-from waiting import until
 
 from ringgossip.content.chunks import chunk_length
 from ringgossip.content.folders import read_listing
@@ -28,6 +25,9 @@ from ringgossip.storage.files.folders import FolderFiles, staging_path
 from ringgossip.storage.incoming import partial, spares
 from ringgossip.storage.incoming.finishing import Finishing
 from ringgossip.storage.store import Store
+from tests.helpers.checkpoints import folder_content
+from tests.helpers.stores import bits, content, fill, manifest_of, record_of
+from tests.helpers.waiting import until
 
 KILLS = 24
 NAMES = ("n0.bin", "n1.bin", "n2.bin", "f0/")  # the last is a folder artifact

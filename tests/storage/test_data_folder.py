@@ -6,11 +6,11 @@ import sqlite3
 from pathlib import Path
 
 import pytest
-from facts import says
-from stores import MIB, content, manifest_of, read_all, receive
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
+from tests.helpers.facts import says
+from tests.helpers.stores import MIB, content, manifest_of, read_all, receive
 
 
 def refusal(folder: Path) -> str:

@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from games import RandomWriter
-from stores import read_all, record_of
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.storage.incoming import spares
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.store import Store
+from tests.helpers.games import RandomWriter
+from tests.helpers.stores import read_all, record_of
 
 CHUNK = 64 * 1024
 

@@ -6,11 +6,11 @@ import resource
 from pathlib import Path
 
 import pytest
-from processes import open_files
-from stores import manifest_of, publish, record_of
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
+from tests.helpers.processes import open_files
+from tests.helpers.stores import manifest_of, publish, record_of
 
 
 def test_hard_linked_partial_file_is_refused_and_closed(tmp_path: Path) -> None:

@@ -3,12 +3,12 @@
 from pathlib import Path
 
 import pytest
-from stores import receive
 
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import LocalCopy, Order
 from ringgossip.storage.incoming import naming
 from ringgossip.storage.store import Store
+from tests.helpers.stores import receive
 
 
 def below(store: Store) -> list[str]:

@@ -7,10 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from collected import make
-from games import add_games, create_games_db, large_games
-from stores import fill, manifest_of, publish, read_all, receive, record_of
-from waiting import until
 
 from ringgossip.content.descent import ROWS as ROWS_FACT
 from ringgossip.content.record import JSONL_EPOCH, Record
@@ -26,6 +22,10 @@ from ringgossip.storage.snapshots.samples import (
     take_sample,
 )
 from ringgossip.storage.store import Store
+from tests.helpers.collected import make
+from tests.helpers.games import add_games, create_games_db, large_games
+from tests.helpers.stores import fill, manifest_of, publish, read_all, receive, record_of
+from tests.helpers.waiting import until
 from tests.storage.sql_scripts import fill_sql, run
 
 pytestmark = pytest.mark.slow

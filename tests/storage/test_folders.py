@@ -10,8 +10,6 @@ from pathlib import Path
 
 import msgpack
 import pytest
-from checkpoints import checkpoint, folder_content, tree, write
-from stores import MIB, content, fill, flip, manifest_of, publish, read_all, record_of
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -23,6 +21,8 @@ from ringgossip.storage.files.folders import FolderFiles
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.holdings import old_folders
 from ringgossip.storage.store import Store
+from tests.helpers.checkpoints import checkpoint, folder_content, tree, write
+from tests.helpers.stores import MIB, content, fill, flip, manifest_of, publish, read_all, record_of
 
 
 def move(source: Store, target: Store, record: Record, seed: int | None = None) -> list[int]:

@@ -14,13 +14,13 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from stores import MIB, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.api.connection import Connection
 from ringgossip.errors import StoreError
 from ringgossip.service.socket_path import bound_socket
 from ringgossip.storage.files.disk import set_room_aside
 from ringgossip.storage.store import NoRoom, Store
+from tests.helpers.stores import MIB, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 
 _NEW_NAMESPACE = 0x20000
 _PRIVATE = 1 << 18 | 1 << 14

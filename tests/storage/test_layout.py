@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from stores import MIB, content, receive
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.layout import Layout
 from ringgossip.storage.store import Store
+from tests.helpers.stores import MIB, content, receive
 
 HOSTILE = [
     "..", ".", "", "/", "/etc/passwd", "../x", "a/../../x", "a/..", "a//b", "a//", "./a", "a\0b", "x" * 256,

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from games import large_games
-from stores import fill, publish, read_all, record_of
 
 from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.store import Store
+from tests.helpers.games import large_games
+from tests.helpers.stores import fill, publish, read_all, record_of
 
 
 @pytest.fixture

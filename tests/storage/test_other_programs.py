@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from checkpoints import folder_content, write
-from stores import MIB, content, fill, manifest_of, publish, read_all, record_of
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import ChunkChanged, Store
+from tests.helpers.checkpoints import folder_content, write
+from tests.helpers.stores import MIB, content, fill, manifest_of, publish, read_all, record_of
 
 CHUNK = 16384
 Files = dict[str, bytes]

@@ -9,17 +9,28 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from facts import Saying, says
-from games import create_games_db
-from processes import open_files
-from stores import MIB, bits, content, fill, flip, manifest_of, publish, read_all, receive, record_of
-from waiting import TIMEOUT
 
 from ringgossip.errors import ArtifactRefused, StoreError, UsageError
 from ringgossip.storage.files.disk import Handle
 from ringgossip.storage.files.places import Place
 from ringgossip.storage.incoming import partial
 from ringgossip.storage.store import ChunkChanged, ChunkMissing, NoRoom, Store
+from tests.helpers.facts import Saying, says
+from tests.helpers.games import create_games_db
+from tests.helpers.processes import open_files
+from tests.helpers.stores import (
+    MIB,
+    bits,
+    content,
+    fill,
+    flip,
+    manifest_of,
+    publish,
+    read_all,
+    receive,
+    record_of,
+)
+from tests.helpers.waiting import TIMEOUT
 
 
 @pytest.fixture

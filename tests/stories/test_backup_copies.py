@@ -1,7 +1,6 @@
 """Backup copies in a cluster of one trainer and its players: who takes them, and when they go."""
 
 import pytest
-from cores import act, core, holders, publish_with, request, told, world_of
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
@@ -12,6 +11,7 @@ from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.cores import act, core, holders, publish_with, request, told, world_of
 
 FLOOR = 2 * 2**30
 SIZE = 100_000  # of what `publish_with` publishes

@@ -1,11 +1,11 @@
 """A version replaces only what it descends from: offloaded files, restored disks, and changed lifetimes."""
 
 import pytest
-from lifecycle_stories import play
 
 from ringgossip.content.record import EPOCH, ArtifactKey
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.simulation.kernel import VERB
+from tests.helpers.lifecycle_stories import play
 
 REUSE = """
     peers: [{name: a}, {name: b, want: [KIND]}, {name: c, want: [KIND], stay: {at: 30}}]

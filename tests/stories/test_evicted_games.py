@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, core, holders, publish_with, world_of
 
 from ringgossip.config.settings import DiskRules, Keep
 from ringgossip.content.record import ArtifactKey
@@ -11,6 +10,7 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.wire.messages import Holding
+from tests.helpers.cores import KB, core, holders, publish_with, world_of
 
 pytestmark = pytest.mark.slow
 RULES = RuleSettings(copies=2, repair_after_seconds=30, disk=DiskRules(floor_bytes=0))

@@ -1,7 +1,6 @@
 """The simulator's search: what it draws, and that the faults which it has found stay fixed."""
 
 import pytest
-from lifecycle_stories import play, short
 
 from ringgossip.content.saves import partners_of
 from ringgossip.protocol.peer import dispatch
@@ -11,6 +10,7 @@ from ringgossip.simulation.explore.search import drawn
 from ringgossip.simulation.stories.schema import TASKS
 from ringgossip.simulation.sweep import run_seed
 from ringgossip.wire.messages import Batch
+from tests.helpers.lifecycle_stories import play, short
 
 SEEDS = range(1, 181)
 

@@ -3,11 +3,11 @@
 from pathlib import Path
 
 import pytest
-from known_failures import KnownFailure, expected_to_fail, known_failures
 
 from ringgossip.simulation.explore.search import EXPLORATION, fault_of
 from ringgossip.simulation.stories.schema import story_of
 from ringgossip.simulation.sweep import Here, run_seed, sweep
+from tests.helpers.known_failures import KnownFailure, expected_to_fail, known_failures
 
 pytestmark = pytest.mark.slow
 

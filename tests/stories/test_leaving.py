@@ -3,8 +3,6 @@
 from functools import partial
 
 import pytest
-from cores import ask, core, drain, holders, publish_with, quiet, world_of
-from lifecycle_stories import Ending, play
 
 from ringgossip.config.settings import Bandwidth
 from ringgossip.errors import OperationFailed
@@ -13,6 +11,8 @@ from ringgossip.protocol.membership.absences import why_spared
 from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.cores import ask, core, drain, holders, publish_with, quiet, world_of
+from tests.helpers.lifecycle_stories import Ending, play
 
 BUCKET = "bucket: {url: 'file:///bucket'}"
 

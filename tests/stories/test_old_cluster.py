@@ -6,7 +6,6 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from cores import core, world_of
 
 from ringgossip._base import passes
 from ringgossip.config.settings import Keep, RetentionRule
@@ -17,6 +16,7 @@ from ringgossip.protocol.replicas.removal import eviction
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.wire.messages import Records
+from tests.helpers.cores import core, world_of
 
 pytestmark = pytest.mark.slow
 RULES = RuleSettings(copies=1, repair_after_seconds=40)

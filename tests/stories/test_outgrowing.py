@@ -6,7 +6,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from cores import KB, core, told, world_of
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Keep
@@ -15,6 +14,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import read_story
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.running import Runner
+from tests.helpers.cores import KB, core, told, world_of
 
 pytestmark = pytest.mark.slow
 RULES = RuleSettings(copies=2, repair_after_seconds=30, disk=DiskRules(floor_bytes=0))

@@ -3,12 +3,12 @@
 from pathlib import Path
 
 import pytest
-from lifecycle_bugs import BUGS
-from lifecycle_stories import short_story
 
 from ringgossip.simulation.explore.search import fault_of
 from ringgossip.simulation.oracle import GUARANTEES
 from ringgossip.simulation.sweep import run_seed
+from tests.helpers.lifecycle_bugs import BUGS
+from tests.helpers.lifecycle_stories import short_story
 
 STORIES = Path(__file__).with_name("planted")
 SEEDS = range(1, 11)  # A bug that needs a race is still caught after a change of timing.

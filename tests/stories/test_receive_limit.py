@@ -1,12 +1,12 @@
 """A receive limit gives the configured rate, measured in virtual time."""
 
 import pytest
-from cores import holders, told, world_of
 
 from ringgossip.config.settings import Bandwidth
 from ringgossip.events import PeerSuspected
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.cores import holders, told, world_of
 
 MB = 1_000_000
 

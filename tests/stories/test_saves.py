@@ -2,12 +2,12 @@
 
 import pytest
 import yaml
-from lifecycle_stories import Ending, play, short
 
 from ringgossip.errors import ConfigError
 from ringgossip.folders import statements
 from ringgossip.folders.mirror.holds import Holds
 from ringgossip.simulation.stories.schema import story_of
+from tests.helpers.lifecycle_stories import Ending, play, short
 
 PEERS = "peers: [{name: a, share: [{kind: models, mirror: true}]}, {name: b, deliver: [{kind: models}]}]"
 STEPS = 'by: a, size: 4 KiB, files: ["step-{n}/model", "step-{n}/state"], pointer: latest'

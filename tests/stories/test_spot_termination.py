@@ -1,13 +1,13 @@
 """Spot termination: nothing is lost with notice, and at most the last cycle's data without notice."""
 
 import pytest
-from cores import KB, core, drain, holders, told, world_of
 
 from ringgossip.config.settings import Bandwidth
 from ringgossip.events import DrainCompleted
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.cores import KB, core, drain, holders, told, world_of
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from cores import core, drain, holders, publish_with, request, told, world_of
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DeliverRule
@@ -15,6 +14,7 @@ from ringgossip.protocol.replicas.removal.guard import Unmet
 from ringgossip.protocol.requests.answers import RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.cores import core, drain, holders, publish_with, request, told, world_of
 
 NAME = "best.pth"
 FLAT = DeliverRule(kind="models", folder=Path("/models"))

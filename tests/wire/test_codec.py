@@ -9,7 +9,6 @@ from typing import Annotated, Any
 
 import msgpack
 import pytest
-from facts import says
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -41,6 +40,7 @@ from ringgossip.wire.messages import (
     Whole,
     merged,
 )
+from tests.helpers.facts import says
 
 GOLDEN = Path(__file__).with_name("golden.json")
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from games import add_games, create_games_db
 
 from ringgossip.content.kinds import games
 from ringgossip.content.kinds.games import (
@@ -18,6 +17,7 @@ from ringgossip.content.kinds.games import (
     is_database_safe_to_sync,
     verify_game_count,
 )
+from tests.helpers.games import add_games, create_games_db
 
 
 def beside(path: Path) -> dict[str, tuple[int, str]]:

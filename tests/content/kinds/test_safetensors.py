@@ -5,10 +5,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from facts import says
 
 from ringgossip.content.kinds import models
 from ringgossip.errors import ArtifactRefused
+from tests.helpers.facts import says
 
 
 def saved(path: Path) -> Path:

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import until_async
 
 from ringgossip.config import DeliverRule, PeerConfig, ShareFolder
 from ringgossip.identity import Address
@@ -14,6 +13,7 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import watcher
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Order
+from tests.helpers.waiting import until_async
 
 
 @pytest.mark.trio

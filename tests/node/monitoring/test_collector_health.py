@@ -6,8 +6,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from collected import make
-from waiting import until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Collect
@@ -15,6 +13,8 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
+from tests.helpers.collected import make
+from tests.helpers.waiting import until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 

@@ -6,8 +6,6 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from checkpoints import tree, write
-from waiting import until_async
 
 from ringgossip.config import DeliverRule, PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
@@ -18,6 +16,8 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.storage.store import Store
+from tests.helpers.checkpoints import tree, write
+from tests.helpers.waiting import until_async
 
 FILES = ("model.bin", "optimizer.pt", "trainer_state.json")
 _seconds = count(1_700_000_000)

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from facts import says
 
 from ringgossip.config import ShareFolder
 from ringgossip.errors import OperationFailed
@@ -15,6 +14,7 @@ from ringgossip.node.sharing import fetching
 from ringgossip.node.sharing.fetching import FETCHING, FetchedFolder, select
 from ringgossip.node.sharing.rsync import Remote, Tree, parse_listing
 from ringgossip.node.sharing.skipped import Skipped
+from tests.helpers.facts import says
 
 pytestmark = [
     pytest.mark.trio,

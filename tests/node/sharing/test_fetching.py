@@ -8,9 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import CLUSTER
-from sshd import AVAILABLE, Sshd
-from waiting import until_async
 
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.config.settings import SshHost
@@ -18,6 +15,9 @@ from ringgossip.errors import UsageError
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import fetching
+from tests.helpers.peers import CLUSTER
+from tests.helpers.sshd import AVAILABLE, Sshd
+from tests.helpers.waiting import until_async
 
 pytestmark = [
     pytest.mark.slow,

@@ -5,8 +5,6 @@ import time
 from pathlib import Path
 
 import pytest
-from checkpoints import checkpoint, tree, write
-from waiting import until_async
 
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
@@ -16,6 +14,8 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.storage.store import Store
+from tests.helpers.checkpoints import checkpoint, tree, write
+from tests.helpers.waiting import until_async
 
 INDEX = "model.safetensors.index.json"
 

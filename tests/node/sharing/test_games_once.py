@@ -5,8 +5,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from peer_configs import config as config
-from waiting import until_async
 
 from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.folders.sharing.successors import Verdict
@@ -15,6 +13,8 @@ from ringgossip.node import continued_games
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import same_games, watcher
 from ringgossip.node.sharing.renamed_games import RenamedGames
+from tests.helpers.peer_configs import config as config
+from tests.helpers.waiting import until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 

@@ -4,14 +4,14 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from games import large_games
-from peer_configs import config as config
-from waiting import until_async
 
 from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing import pacing
 from ringgossip.service.host import open_peer
 from ringgossip.storage import layout
+from tests.helpers.games import large_games
+from tests.helpers.peer_configs import config as config
+from tests.helpers.waiting import until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.linux]
 

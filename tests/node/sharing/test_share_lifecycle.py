@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, until_async
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import PeerConfig, RetentionRule, ShareFolder, load_config
@@ -21,6 +20,7 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.node.sharing import watcher
 from ringgossip.node.sharing.watcher import SharedFolder
+from tests.helpers.waiting import TIMEOUT, until_async
 
 Start = Callable[..., AbstractAsyncContextManager[Peer]]
 LONG_AGO = 1_700_000_000

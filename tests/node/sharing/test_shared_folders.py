@@ -12,10 +12,6 @@ from typing import Any
 
 import pytest
 import trio
-from artifacts import CLUSTER, Origin, manifest_of
-from facts import Saying
-from games import create_games_db
-from waiting import TIMEOUT, until_async
 
 from ringgossip import run_in_thread
 from ringgossip._base.signature import Signature
@@ -41,6 +37,10 @@ from ringgossip.simulation.signer import Authority
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.store import Store
+from tests.helpers.artifacts import CLUSTER, Origin, manifest_of
+from tests.helpers.facts import Saying
+from tests.helpers.games import create_games_db
+from tests.helpers.waiting import TIMEOUT, until_async
 
 
 def shared_folder(kind: str = "models") -> SharedFolder:

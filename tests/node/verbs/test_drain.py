@@ -5,12 +5,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from peer_configs import config as config
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import ShareFolder
 from ringgossip.node.sharing.scanning import selected_among
 from ringgossip.service.host import open_peer
+from tests.helpers.peer_configs import config as config
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 

@@ -6,9 +6,6 @@ from typing import Any
 
 import pytest
 import trio
-from facts import Saying
-from peers import CLUSTER, make_cluster
-from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Termination
@@ -17,6 +14,9 @@ from ringgossip.events import DrainCompleted, TerminationNoticed, TrainingStarte
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
+from tests.helpers.facts import Saying
+from tests.helpers.peers import CLUSTER, make_cluster
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 

@@ -4,7 +4,6 @@ import os
 from dataclasses import replace
 
 import pytest
-from waiting import TIMEOUT, until_async
 
 from ringgossip.artifacts import Artifact
 from ringgossip.config import Bandwidth, PeerConfig
@@ -13,6 +12,7 @@ from ringgossip.errors import TimedOut
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.replicas.redundancy import lost_versions
+from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
 SLOW = Bandwidth(receive_bytes_per_second=1000.0)

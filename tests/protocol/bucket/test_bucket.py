@@ -5,9 +5,6 @@ from functools import partial
 from typing import Any
 
 import pytest
-from cores import act, core, drain, holders, request, told
-from facts import says
-from lifecycle_stories import play
 
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import BucketError
@@ -33,6 +30,9 @@ from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import EPOCH, World
 from ringgossip.wire.messages import BucketNews
+from tests.helpers.cores import act, core, drain, holders, request, told
+from tests.helpers.facts import says
+from tests.helpers.lifecycle_stories import play
 from tests.protocol.bucket.bucket_worlds import KEYS, MB, bucket_of, spec, started, uploads
 
 

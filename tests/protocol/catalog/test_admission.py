@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-from artifacts import CLUSTER, Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
 from pytest import MonkeyPatch
@@ -14,6 +13,7 @@ from ringgossip.events import OriginEquivocated
 from ringgossip.protocol.catalog.admission import Admission, Admitted
 from ringgossip.protocol.core import Effect, LimitHit, NeedCertificate, Notice, Tell, VerifyRecords
 from ringgossip.simulation.signer import Authority
+from tests.helpers.artifacts import CLUSTER, Origin, manifest_of, peer
 
 AUTHORITY = Authority(CLUSTER)
 ALICE, BOB = Origin("alice", AUTHORITY), Origin("bob", AUTHORITY)

@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-from artifacts import CLUSTER, Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +15,7 @@ from ringgossip.protocol.core import LimitHit, LinkId, NeedLink, Send
 from ringgossip.protocol.settings import AntiEntropySettings
 from ringgossip.simulation.signer import Authority
 from ringgossip.wire.messages import CatalogRoot, Certificates, DigestStep, Records, RecordsWanted, SetRoots
+from tests.helpers.artifacts import CLUSTER, Origin, manifest_of, peer
 
 A, B = peer(1), peer(2)
 ON = LinkId(1)

@@ -1,8 +1,6 @@
 """Ended records leave memory and still count, in simulated clusters."""
 
 import pytest
-from artifacts import Origin, manifest_of
-from cores import KB, core, holders, request, world_of
 
 from ringgossip.config import RetentionRule
 from ringgossip.config.bucket import Bucket
@@ -11,6 +9,8 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.artifacts import Origin, manifest_of
+from tests.helpers.cores import KB, core, holders, request, world_of
 
 KEY = ArtifactKey("models", "n0", "m.pth")
 

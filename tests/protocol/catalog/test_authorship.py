@@ -3,15 +3,14 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from artifacts import CLUSTER, Origin, manifest_of
-from cores import context_of
-from facts import says
-
 from ringgossip.content.catalog import Catalog, CatalogLimits
 from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, Record, unpack_record
 from ringgossip.protocol.catalog.authorship import Authorship, Out
 from ringgossip.protocol.core import NEVER, Draft, Persist, Published, PublishRefused
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
+from tests.helpers.artifacts import CLUSTER, Origin, manifest_of
+from tests.helpers.cores import context_of
+from tests.helpers.facts import says
 
 CONTENT = manifest_of(2)
 

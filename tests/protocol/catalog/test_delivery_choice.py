@@ -5,7 +5,6 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
-from cores import KB, core, world_of
 
 from ringgossip.config import RetentionRule
 from ringgossip.config.settings import Keep
@@ -17,6 +16,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.storage.delivery.contents import Content
 from ringgossip.storage.delivery.ledger import Entry
+from tests.helpers.cores import KB, core, world_of
 
 USUAL = RuleSettings(want=("models",), copies=1)
 SLOT = Slot("models", "", "best")

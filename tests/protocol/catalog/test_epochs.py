@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from cores import core, drain, holders, publish_with, request, world_of
 
 from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.content.record import EPOCH, ArtifactKey
@@ -12,6 +11,7 @@ from ringgossip.filters import Filter
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import core, drain, holders, publish_with, request, world_of
 
 KEY = ArtifactKey("games", "n0", "g.db")
 TAKES = RuleSettings(want=("games",), copies=1)

@@ -1,13 +1,13 @@
 """What is published before the catalog is known is judged again once it is."""
 
 import pytest
-from cores import KB, core, publish_with, told, world_of
 
 from ringgossip.content.record import ArtifactKey, Life
 from ringgossip.events import OriginEquivocated
 from ringgossip.protocol.core import Draft
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import KB, core, publish_with, told, world_of
 
 TAKES = RuleSettings(want=("models",), copies=1)
 

@@ -3,14 +3,14 @@
 import sys
 
 import pytest
-from artifacts import Origin, manifest_of
-from cores import core
 
 from ringgossip.content.record import Life
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.artifacts import Origin, manifest_of
+from tests.helpers.cores import core
 
 DAY = 86400
 COUNT = 2000

@@ -2,14 +2,13 @@
 
 from random import Random
 
-from artifacts import Origin, manifest_of, peer
-
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, LinkId, Send
 from ringgossip.protocol.settings import RumorSettings
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, News, NewsKnown
+from tests.helpers.artifacts import Origin, manifest_of, peer
 
 ORIGIN = Origin()
 RECORDS = [ORIGIN.record(manifest_of(1), f"{number:0200}") for number in range(300)]

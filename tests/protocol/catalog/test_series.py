@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, core, publish_with, request, world_of
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.pointers import Target
@@ -13,6 +12,7 @@ from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import KB, core, publish_with, request, world_of
 
 TAKES = RuleSettings(want=("models",), copies=1)
 OLD, NEW, READER = 0, 1, 2

@@ -2,13 +2,12 @@
 
 from dataclasses import replace
 
-from cores import KB, core, world_of
-
 from ringgossip.config import RetentionRule
 from ringgossip.config.settings import Keep
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import KB, core, world_of
 
 USUAL = RuleSettings(want=("models",), copies=1)
 

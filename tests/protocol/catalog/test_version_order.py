@@ -5,14 +5,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from artifacts import CLUSTER, Origin, manifest_of
-from cores import context_of
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Life, Record
 from ringgossip.protocol.catalog.authorship import ALONE, Authorship
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
+from tests.helpers.artifacts import CLUSTER, Origin, manifest_of
+from tests.helpers.cores import context_of
 
 SECOND = 10**9
 

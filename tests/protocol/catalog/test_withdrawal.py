@@ -2,8 +2,6 @@
 
 from typing import Any
 
-from cores import KB, core, holders, sync, told, wanting_of, world_of
-
 from ringgossip.config.settings import Keep
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import (
@@ -19,6 +17,7 @@ from ringgossip.protocol.core import Draft
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.cores import KB, core, holders, sync, told, wanting_of, world_of
 
 KEY = ArtifactKey("models", "n0", "best.pth")
 

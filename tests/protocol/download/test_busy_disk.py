@@ -1,13 +1,13 @@
 """A live file is superseded while its download waits for a busy disk."""
 
 import pytest
-from artifacts import manifest_of, peer
-from puller import Puller
 
 from ringgossip.content.record import EPOCH, Life
 from ringgossip.events import TransferStalled
 from ringgossip.protocol.core import Tell
 from ringgossip.wire.messages import GetChunks, GetPages, Interest, NoChunks
+from tests.helpers.artifacts import manifest_of, peer
+from tests.helpers.puller import Puller
 
 AUTHOR = peer(1)
 

@@ -4,10 +4,10 @@ from collections import Counter
 from math import inf
 
 import pytest
-from artifacts import Origin, manifest_of, peer
-from puller import Puller
 
 from ringgossip.protocol.core import AcceptBody
+from tests.helpers.artifacts import Origin, manifest_of, peer
+from tests.helpers.puller import Puller
 
 TRAINER, PLAYER = peer(1), peer(2)
 CHUNKS, TICK = 600, 0.01

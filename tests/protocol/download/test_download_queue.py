@@ -3,10 +3,10 @@
 from random import Random
 
 import pytest
-from artifacts import Origin, manifest_of
 
 from ringgossip.content.record import Life, Record
 from ringgossip.protocol.download.download_queue import DownloadQueue
+from tests.helpers.artifacts import Origin, manifest_of
 
 ORIGIN = Origin()
 

@@ -1,10 +1,9 @@
 """Hedged requests: when a late chunk is requested from other sources, and which requests are cancelled."""
 
-from artifacts import manifest_of, peer
-from puller import Puller, pulling
-
 from ringgossip.identity import PeerId
 from ringgossip.wire.messages import CancelChunks, GetChunks
+from tests.helpers.artifacts import manifest_of, peer
+from tests.helpers.puller import Puller, pulling
 
 A, B, C = peer(1), peer(2), peer(3)
 

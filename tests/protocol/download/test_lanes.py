@@ -1,11 +1,11 @@
 """A small change goes before bulk, and bulk goes on in order."""
 
 import pytest
-from cores import KB, core, holders, told, world_of
 
 from ringgossip.events import ArtifactCompleted, DataSyncCompleted, DataSyncFailed, TransferStalled
 from ringgossip.protocol.policy.weights import Lane, lane_of
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.cores import KB, core, holders, told, world_of
 
 pytestmark = pytest.mark.slow
 

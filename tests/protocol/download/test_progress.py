@@ -1,10 +1,9 @@
 """Progress announcements: which peers are notified of new chunks, and when."""
 
-from artifacts import peer
-
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.upload.serving import Progress
+from tests.helpers.artifacts import peer
 
 ROOT = b"r" * 32
 A, B = peer(1), peer(2)

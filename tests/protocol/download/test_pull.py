@@ -2,12 +2,12 @@
 
 from random import Random
 
-from artifacts import Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ringgossip._base.bit_set import bits_of, full_set
 from ringgossip.protocol.download.pull import ALL, Phase, Pull
+from tests.helpers.artifacts import Origin, manifest_of, peer
 
 COUNT = 20
 RECORD = Origin().record(manifest_of(COUNT))

@@ -1,9 +1,8 @@
 """The budget of requested bytes, when pulls with different chunk sizes share it."""
 
-from artifacts import manifest_of, peer
-from puller import Puller
-
 from ringgossip.wire.messages import GetChunks
+from tests.helpers.artifacts import manifest_of, peer
+from tests.helpers.puller import Puller
 
 MIB = 2**20
 

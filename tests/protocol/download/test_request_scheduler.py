@@ -1,11 +1,10 @@
 """Request scheduling: finding the late chunks to hedge."""
 
-from artifacts import Origin, manifest_of, peer
-
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import LateChunks, find_late_chunks
 from ringgossip.protocol.download.sources import Ask, ChunkSource
+from tests.helpers.artifacts import Origin, manifest_of, peer
 
 COUNT = 20
 SEED, BOB, CAROL = peer(1), peer(2), peer(3)

@@ -3,9 +3,6 @@
 from random import Random
 
 import pytest
-from artifacts import Origin, manifest_of, peer
-from cores import holders, world_of
-from puller import pulling
 
 from ringgossip.config.settings import Budget
 from ringgossip.content.runs import chunks_in_body
@@ -16,6 +13,9 @@ from ringgossip.protocol.settings import RuleSettings, UploadSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.wire.messages import CancelChunks, GetChunks, NoChunks
+from tests.helpers.artifacts import Origin, manifest_of, peer
+from tests.helpers.cores import holders, world_of
+from tests.helpers.puller import pulling
 
 A, CHUNK = peer(1), 65536
 RECORD = Origin().record(manifest_of(100))

@@ -1,9 +1,8 @@
 """Per-source state: request window, rate estimate and penalties for bad chunks."""
 
-from artifacts import peer
-
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.sources import FORGIVEN_AFTER, Ask, ChunkSource
+from tests.helpers.artifacts import peer
 
 MIB = 2**20
 

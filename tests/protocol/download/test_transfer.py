@@ -3,10 +3,8 @@
 from random import Random
 
 import pytest
-from artifacts import Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
-from puller import Puller, pulling
 from pytest import approx
 
 from ringgossip.content.manifest import Manifest
@@ -27,6 +25,8 @@ from ringgossip.wire.messages import (
     NoChunks,
     Page,
 )
+from tests.helpers.artifacts import Origin, manifest_of, peer
+from tests.helpers.puller import Puller, pulling
 
 A, B, C = peer(1), peer(2), peer(3)
 FORTY = manifest_of(40)

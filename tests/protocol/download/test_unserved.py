@@ -3,9 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from artifacts import manifest_of, peer
-from cores import KB, core, holders, told, world_of
-from puller import Puller
 
 from ringgossip.config.settings import Keep
 from ringgossip.events import ArtifactEvicted, TransferStarted
@@ -13,6 +10,9 @@ from ringgossip.protocol.core import NEVER, Abandon
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Busy, GetChunks
+from tests.helpers.artifacts import manifest_of, peer
+from tests.helpers.cores import KB, core, holders, told, world_of
+from tests.helpers.puller import Puller
 
 A, B = peer(1), peer(2)
 TAKER = RuleSettings(want=("models",), copies=0)

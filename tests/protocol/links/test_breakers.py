@@ -3,12 +3,8 @@
 from random import Random
 
 import pytest
-from artifacts import PeerId, manifest_of, peer
-from cores import core, holders, told
-from facts import says
 from hypothesis import given
 from hypothesis import strategies as st
-from puller import Puller
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import BreakerClosed, BreakerOpened, signal
@@ -29,6 +25,10 @@ from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.settings import BreakerSettings, LinkSettings, RuleSettings
 from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.artifacts import PeerId, manifest_of, peer
+from tests.helpers.cores import core, holders, told
+from tests.helpers.facts import says
+from tests.helpers.puller import Puller
 
 BOB, CAROL = peer(1), peer(2)
 FORTY = manifest_of(40)

@@ -3,7 +3,6 @@
 from itertools import pairwise
 from random import Random
 
-from artifacts import peer
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +11,7 @@ from ringgossip.protocol.core import BY_DIALLING, DATAGRAM, NEVER, CloseLink, Di
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.settings import LinkSettings
 from ringgossip.wire.messages import DialMe
+from tests.helpers.artifacts import peer
 
 SMALL, ME, LARGE = peer(1), peer(5), peer(9)
 FIRST, SECOND = Address("127.0.0.1", 1), Address("127.0.0.1", 2)

@@ -1,11 +1,10 @@
 """Neighbour selection: each peer uses a few stable neighbours, and the resulting graph is connected."""
 
-from artifacts import manifest_of, peer
-from puller import ME, pulling
-
 from ringgossip.protocol.download.pull import MAX_PARTIAL_SOURCES
 from ringgossip.protocol.links.connections import distance, nearest
 from ringgossip.wire.messages import HaveMore
+from tests.helpers.artifacts import manifest_of, peer
+from tests.helpers.puller import ME, pulling
 
 PEERS = [peer(number) for number in range(1, 41)]
 

@@ -1,11 +1,11 @@
 """An absence counts only watched time, and some artifacts spare their author from being retired."""
 
 import pytest
-from artifacts import Origin
-from stores import manifest_of
 
 from ringgossip.content.record import Life, Record
 from ringgossip.protocol.membership.absences import Absence, Absences, why_spared
+from tests.helpers.artifacts import Origin
+from tests.helpers.stores import manifest_of
 
 ALICE = Origin()
 

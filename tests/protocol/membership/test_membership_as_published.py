@@ -2,13 +2,12 @@
 
 from typing import Any
 
-from member_network import Lab, MemberNetwork
-
 from ringgossip.events import PeerSuspected
 from ringgossip.protocol.core import NEVER, Send, Tell
 from ringgossip.protocol.membership.member_table import SUSPECT, read_updates
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.wire.messages import Gossip, Ping
+from tests.helpers.member_network import Lab, MemberNetwork
 
 QUIET = GossipSettings(fanout=0)
 

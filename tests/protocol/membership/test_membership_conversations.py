@@ -4,7 +4,6 @@ import itertools
 from typing import Any
 
 import pytest
-from member_network import Lab, MemberNetwork, card_of, certificate, pulse_of, update_of
 
 from ringgossip.errors import UsageError
 from ringgossip.events import (
@@ -56,6 +55,7 @@ from ringgossip.wire.messages import (
     PingRequest,
     Vouch,
 )
+from tests.helpers.member_network import Lab, MemberNetwork, card_of, certificate, pulse_of, update_of
 
 QUIET = ProtocolSettings(gossip=GossipSettings(fanout=0))
 
@@ -493,9 +493,8 @@ def test_forged_clone_is_ignored() -> None:
 def test_seeds_are_dialled_and_tried_again_within_a_second() -> None:
     from random import Random
 
-    from member_network import CLUSTER, FreeSigner
-
     from ringgossip.protocol.membership.membership import Membership
+    from tests.helpers.member_network import CLUSTER, FreeSigner
 
     own, seed = Address("alice.example", 7946), Address("seed.example", 7946)
     machine = Membership(

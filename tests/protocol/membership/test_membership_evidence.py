@@ -5,7 +5,6 @@ from itertools import product
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from member_network import Lab, card_of, update_of
 
 from ringgossip.protocol.membership.member_table import (
     ALIVE,
@@ -17,6 +16,7 @@ from ringgossip.protocol.membership.member_table import (
     read_updates,
 )
 from ringgossip.protocol.settings import MembershipSettings, ProtocolSettings
+from tests.helpers.member_network import Lab, card_of, update_of
 
 CARD = card_of("carol")
 # By default, a reported death of a live member only causes suspicion. Turn that off to test the table itself.

@@ -4,10 +4,8 @@ from dataclasses import replace
 
 import msgpack
 import pytest
-from facts import Saying
 from hypothesis import given
 from hypothesis import strategies as st
-from member_network import CLUSTER, FreeSigner, Lab, card_of, certificate
 
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.events import PeerProtocolError
@@ -15,6 +13,8 @@ from ringgossip.identity import Address
 from ringgossip.protocol.core import NeedCertificate, Tell
 from ringgossip.protocol.membership.node_metadata import MAX_BOOT, MemberFacts, fault_of, make_meta, read_meta
 from ringgossip.wire.messages import Gossip
+from tests.helpers.facts import Saying
+from tests.helpers.member_network import CLUSTER, FreeSigner, Lab, card_of, certificate
 
 SIGNER = FreeSigner(certificate("carol"))
 FACTS = MemberFacts(

@@ -10,7 +10,6 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from member_network import MemberNetwork, Node, update_of
 
 from ringgossip.events import (
     ClonedIdentity,
@@ -25,6 +24,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.member_table import DEAD, LEFT, MAX_INCARNATION, STATE_NAMES
 from ringgossip.protocol.membership.node_metadata import MemberFacts, read_meta
 from ringgossip.wire.messages import Gossip
+from tests.helpers.member_network import MemberNetwork, Node, update_of
 
 Belief = tuple[int, int, int]
 

@@ -7,7 +7,6 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from member_network import card_of
 
 from ringgossip.identity import Address
 from ringgossip.protocol.core import NEVER
@@ -20,6 +19,7 @@ from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
 from ringgossip.wire.seal import MAX_PLAINTEXT_BYTES
+from tests.helpers.member_network import card_of
 
 
 def table_of(size: int) -> MemberTable:

@@ -2,11 +2,10 @@
 
 from typing import Any
 
-from member_network import card_of, pulse_of
-
 from ringgossip.protocol.membership.member_table import ALIVE, standing_of
 from ringgossip.protocol.membership.node_metadata import JOINED
 from ringgossip.protocol.membership.routes import Routes
+from tests.helpers.member_network import card_of, pulse_of
 
 NEW = card_of("new")
 SPOT = card_of("spot", abilities=frozenset({JOINED}))

@@ -6,7 +6,6 @@ The old peer here only states an old version. `tests/cluster/test_upgrade.py` ha
 from dataclasses import replace
 
 import pytest
-from cores import KB, core, drain, holders, linked, told, world_of
 
 from ringgossip import events
 from ringgossip.content.record import ArtifactKey
@@ -15,6 +14,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 from ringgossip.protocol.peer import on_links
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.cores import KB, core, drain, holders, linked, told, world_of
 
 OLD = "ringgossip 0.5.0"
 

@@ -6,8 +6,6 @@ The simulator provides the network and the disks; the tests inject the invalid m
 from pathlib import Path
 from typing import Any
 
-from artifacts import Origin, manifest_of
-
 import ringgossip
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
@@ -54,6 +52,7 @@ from ringgossip.wire.messages import (
     Page,
     Records,
 )
+from tests.helpers.artifacts import Origin, manifest_of
 
 MB = 1_000_000
 

@@ -3,11 +3,11 @@
 from typing import Any
 
 import pytest
-from candidates import GB, disk, peer
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules
 from ringgossip.protocol.policy.eligibility import CODES, No, disk_stops, may_push, may_receive, refusals
+from tests.helpers.candidates import GB, disk, peer
 
 KINDS = ("games", "models", "npz")
 RULES = DiskRules(min_free_bytes=100 * GB, floor_bytes=2 * GB)

@@ -4,7 +4,6 @@ from collections import Counter
 from random import Random
 
 import pytest
-from candidates import peer
 
 from ringgossip.identity import PeerId
 from ringgossip.protocol.policy.eligibility import Candidate
@@ -17,6 +16,7 @@ from ringgossip.protocol.policy.weights import (
     sample,
 )
 from ringgossip.strategies import NEVER, PLANS, Plan
+from tests.helpers.candidates import peer
 
 WEIGHTS = {"light": 1.0, "double": 2.0, "heavy": 5.0}
 

@@ -4,7 +4,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from cores import KB, ask, core, rows, sync, told, world_of
 
 import ringgossip
 from ringgossip._base.disk_use import DiskUse
@@ -15,6 +14,7 @@ from ringgossip.protocol.policy.quotas import Account
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.cores import KB, ask, core, rows, sync, told, world_of
 
 HUB, ONE, TWO, ENROLLED = range(4)
 

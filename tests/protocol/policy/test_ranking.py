@@ -1,7 +1,6 @@
 """Which authors of one name are outranked."""
 
 import pytest
-from artifacts import CLUSTER, Origin, manifest_of
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.pointers import Target
@@ -11,6 +10,7 @@ from ringgossip.content.sidecars import bundle_metadata
 from ringgossip.protocol.core import RankChanged
 from ringgossip.protocol.policy.ranking import Ranking
 from ringgossip.simulation.signer import Authority
+from tests.helpers.artifacts import CLUSTER, Origin, manifest_of
 
 NAME = "best.pth"
 

@@ -3,8 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, ask, core, drain, holders, rows, sync, told, world_of
-from facts import says
 
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import ArtifactKey, Record
@@ -15,6 +13,8 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import Busy, GetChunks, GetPages, Have
+from tests.helpers.cores import KB, ask, core, drain, holders, rows, sync, told, world_of
+from tests.helpers.facts import says
 
 ALL = RuleSettings(want=("games", "models", "npz"), copies=0)
 OWNER, HUB, RENTED = range(3)

@@ -4,8 +4,6 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-from artifacts import CLUSTER, Origin, manifest_of, peer
-from cores import ask, rules_of, wanting_of
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.catalog import Catalog
@@ -19,6 +17,8 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.policy.weights import Lane, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.artifacts import CLUSTER, Origin, manifest_of, peer
+from tests.helpers.cores import ask, rules_of, wanting_of
 
 MB = 1_000_000
 GB = 10**9

@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 import pytest
-from cores import core, holders, quiet, sync, wanting_of, world_of
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.filters import Filter, filters_of, with_filters
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.disk import DiskTimes
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.cores import core, holders, quiet, sync, wanting_of, world_of
 
 KB = 1000
 BOARDS = ("hex8", "go19", "square8", "shogi")

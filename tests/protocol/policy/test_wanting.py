@@ -5,8 +5,6 @@ from random import Random
 from typing import Any
 
 import pytest
-from candidates import disk, peer
-from facts import Saying
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +12,8 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol.policy.eligibility import Candidate, No
 from ringgossip.protocol.policy.wanting import Census, Wanted, rendezvous, wanted_kinds
+from tests.helpers.candidates import disk, peer
+from tests.helpers.facts import Saying
 
 ALL = FIRST_KINDS
 KEYS = [hash_bytes(b"%d" % index) for index in range(2000)]

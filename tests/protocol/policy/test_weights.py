@@ -1,7 +1,6 @@
 """The factors that make up peer weights and drain urgency, and how a weight lists its parts."""
 
 import pytest
-from candidates import disk, peer
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.protocol.policy.weights import (
@@ -14,6 +13,7 @@ from ringgossip.protocol.policy.weights import (
     quality_factor,
     share_of,
 )
+from tests.helpers.candidates import disk, peer
 
 
 @pytest.mark.parametrize(

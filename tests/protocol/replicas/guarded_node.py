@@ -2,14 +2,13 @@
 
 from itertools import count
 
-from cores import core, world_of
-
 from ringgossip.content.record import Life, make_record
 from ringgossip.protocol.core import RemoveCopy
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.wire.messages import Holding
+from tests.helpers.cores import core, world_of
 
 SERIES = 7
 PAST = {"published_at": 1000, "lifetime": 1}

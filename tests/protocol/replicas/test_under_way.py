@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, core, quiet, world_of
 
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import KB, core, quiet, world_of
 
 
 @pytest.mark.parametrize("copies", [0, 1])

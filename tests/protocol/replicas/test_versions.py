@@ -1,9 +1,8 @@
 """Which older versions are kept when a newer one becomes visible."""
 
-from artifacts import Origin, manifest_of
-
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
+from tests.helpers.artifacts import Origin, manifest_of
 
 ORIGIN = Origin()
 V = [

@@ -4,7 +4,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cores import KB, core, quiet, rows, sync, world_of
 
 from ringgossip.config.settings import DeliverRule, Keep
 from ringgossip.content.record import ArtifactKey
@@ -12,6 +11,7 @@ from ringgossip.filters import Filter
 from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.cores import KB, core, quiet, rows, sync, world_of
 
 GAMES = ["old.db", "merged.db", "new.db"]
 

@@ -1,10 +1,10 @@
 """Pending offers for absent nodes, and eviction when the table is full."""
 
-from artifacts import Origin, manifest_of
 from pytest import MonkeyPatch
 
 from ringgossip.protocol.core import Remember
 from ringgossip.protocol.requests.offers import PendingOffers
+from tests.helpers.artifacts import Origin, manifest_of
 
 
 def test_full_table_evicts_offers_of_the_long_absent_node(monkeypatch: MonkeyPatch) -> None:

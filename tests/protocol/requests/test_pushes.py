@@ -1,11 +1,10 @@
 """Pushes emit `DataSyncStarted`, then `DataSyncCompleted` or `DataSyncFailed`."""
 
-from cores import KB, told, world_of
-
 from ringgossip.events import DataSyncCompleted, DataSyncFailed, DataSyncStarted
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.faults.builtin import DiskTrouble
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import KB, told, world_of
 
 
 def specs(*names: str) -> list[PeerSpec]:

@@ -1,7 +1,6 @@
 """`sync` on full peers: every artifact reaches every target, and the report gives each outcome."""
 
 import pytest
-from cores import KB, core, quiet, rows, start, sync, told, world_of
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import DataSyncCompleted, DataSyncFailed, OrphanGamesRegistered, signal
@@ -10,6 +9,7 @@ from ringgossip.protocol.requests.answers import SyncRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.wire.messages import Offer
+from tests.helpers.cores import KB, core, quiet, rows, start, sync, told, world_of
 
 
 def artifact_flags(world, index):

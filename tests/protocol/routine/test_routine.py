@@ -3,7 +3,6 @@
 from collections import Counter
 
 import pytest
-from cores import KB, act, ask, core, drain, holders, publish_with, request, start, sync, told, world_of
 
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.events import (
@@ -21,6 +20,20 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Batch, Holding, HoldingsList, News
+from tests.helpers.cores import (
+    KB,
+    act,
+    ask,
+    core,
+    drain,
+    holders,
+    publish_with,
+    request,
+    start,
+    sync,
+    told,
+    world_of,
+)
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,6 @@ import re
 from dataclasses import replace
 
 import pytest
-from cores import core, told
-from facts import says
 
 from ringgossip.config.settings import Budget, DiskRules
 from ringgossip.content.record import ArtifactKey
@@ -19,6 +17,8 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Explanation
 from ringgossip.simulation.stories import workload
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.cores import core, told
+from tests.helpers.facts import says
 
 GB = 10**9
 KINDS = ("games", "models", "npz")

@@ -1,7 +1,6 @@
 """The cluster overview: which nodes are up, what each lacks, and when it will arrive."""
 
 import pytest
-from cores import core, world_of
 
 from ringgossip.identity.member import MemberState
 from ringgossip.kinds import KINDS
@@ -20,6 +19,7 @@ from ringgossip.protocol.status.overview import (
 )
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.cores import core, world_of
 
 MB = 2**20
 

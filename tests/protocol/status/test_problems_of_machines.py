@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 import pytest
-from cores import core, world_of
 
 from ringgossip.config.settings import Budget, RetentionRule
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Stall
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.cores import core, world_of
 
 KEY = ArtifactKey("models", "giver", "a.pth")
 TAKER = RuleSettings(want=("models",), copies=1)

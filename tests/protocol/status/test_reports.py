@@ -1,7 +1,5 @@
 """Status reports: a member can query all others for their holdings, missing artifacts and transfers."""
 
-from cores import core, world_of
-
 from ringgossip.kinds import KINDS
 from ringgossip.problems import problem
 from ringgossip.protocol.settings import RuleSettings
@@ -11,6 +9,7 @@ from ringgossip.simulation.faults.builtin import Pause
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import Report
+from tests.helpers.cores import core, world_of
 
 EVERYTHING = RuleSettings(want=tuple(KINDS))
 

@@ -1,13 +1,13 @@
 """Artifact search: pagination, and filters by name and by holder."""
 
 import pytest
-from cores import core, world_of
 
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.views import PAGE, Found, Wanted
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.cores import core, world_of
 
 COUNT = PAGE + 10
 

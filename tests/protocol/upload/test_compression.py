@@ -2,8 +2,6 @@
 
 from random import Random
 
-from artifacts import Origin, manifest_of, peer
-from puller import Puller
 from pytest import approx
 
 from ringgossip.config.settings import Budget
@@ -16,6 +14,8 @@ from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.compression import SLOW_LINE, Compression
 from ringgossip.protocol.upload.serving import Out, Serving
 from ringgossip.wire.messages import GetChunks, GetPages, Page
+from tests.helpers.artifacts import Origin, manifest_of, peer
+from tests.helpers.puller import Puller
 
 A, B = peer(1), peer(2)
 CHUNK = 65536

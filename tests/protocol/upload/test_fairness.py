@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-from artifacts import CHUNK, Origin, manifest_of, peer
 
 from ringgossip.config.settings import PRIORITIES, Budget
 from ringgossip.content.record import Record
@@ -15,6 +14,7 @@ from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.serving import Out, Serving
 from ringgossip.wire.messages import Busy, GetChunks
+from tests.helpers.artifacts import CHUNK, Origin, manifest_of, peer
 
 ORIGIN = Origin()
 GAMES = ORIGIN.record(manifest_of(4000))

@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-from artifacts import Origin, manifest_of, peer
 
 from ringgossip.config.settings import Budget
 from ringgossip.protocol.core import LinkId, SendChunk
@@ -14,6 +13,7 @@ from ringgossip.protocol.upload.compression import Line, is_slow
 from ringgossip.protocol.upload.link_speed import LinkSpeed
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.wire.messages import GetChunks
+from tests.helpers.artifacts import Origin, manifest_of, peer
 
 PEER, MIB = peer(1), 2**20
 GAMES = Origin().record(manifest_of(1024))

@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-from artifacts import Origin, manifest_of, peer
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.identity import PeerId
@@ -15,6 +14,7 @@ from ringgossip.protocol.settings import DownloadSettings, UploadSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation import PeerSpec, World
 from ringgossip.wire.messages import GetChunks, Interest, NoChunks
+from tests.helpers.artifacts import Origin, manifest_of, peer
 
 ON = LinkId(1)
 PEERS = [peer(number) for number in range(1, 12)]

@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-from artifacts import Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,6 +25,7 @@ from ringgossip.wire.messages import (
     Message,
     NoChunks,
 )
+from tests.helpers.artifacts import Origin, manifest_of, peer
 
 A, B, C = peer(1), peer(2), peer(3)
 ON = LinkId(1)

@@ -4,12 +4,12 @@ from collections import Counter
 from random import Random
 
 import pytest
-from artifacts import peer
 
 from ringgossip.identity import PeerId
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
 from ringgossip.protocol.upload.upload_queue import Requester, UploadQueue, Wanted
+from tests.helpers.artifacts import peer
 
 ROOT = b"r" * 32
 CHUNK = 65536

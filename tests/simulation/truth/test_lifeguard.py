@@ -1,10 +1,10 @@
 """Detection times and false positive rates match the Lifeguard paper, on a small sample of runs."""
 
 import pytest
-from small_study import verdicts
 
 from ringgossip.simulation.truth.lifeguard import Blocking, published
 from ringgossip.simulation.truth.swim import world_of
+from tests.helpers.small_study import verdicts
 
 pytestmark = pytest.mark.slow
 

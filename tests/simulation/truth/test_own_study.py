@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 import pytest
-from facts import says
 
 from ringgossip.cli import main
 from ringgossip.errors import ConfigError
@@ -12,6 +11,7 @@ from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.truth.running import is_within
 from ringgossip.simulation.truth.stories import read_own
+from tests.helpers.facts import says
 
 Captured = pytest.CaptureFixture[str]
 

@@ -3,10 +3,10 @@
 from random import Random
 
 import pytest
-from small_study import verdicts
 
 from ringgossip.protocol.settings import MembershipSettings, ProtocolSettings
 from ringgossip.simulation.truth.swim import Contacts
+from tests.helpers.small_study import verdicts
 
 
 @pytest.mark.slow

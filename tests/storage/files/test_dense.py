@@ -7,9 +7,6 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from four_versions import CHUNK, DATA, download, replica, version
-from games import large_games
-from stores import MIB, manifest_of, publish, read_all
 
 from ringgossip._base.descriptors import open_fd
 from ringgossip.storage.files import openers
@@ -17,6 +14,9 @@ from ringgossip.storage.files.dense import DenseFile
 from ringgossip.storage.files.disk import ChunkChanged, read_bytes, write_at
 from ringgossip.storage.incoming import receiving, spares
 from ringgossip.storage.store import Store
+from tests.helpers.four_versions import CHUNK, DATA, download, replica, version
+from tests.helpers.games import large_games
+from tests.helpers.stores import MIB, manifest_of, publish, read_all
 
 
 def lengths(folder):

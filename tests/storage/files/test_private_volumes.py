@@ -7,7 +7,6 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from four_versions import DATA, download, replica, version
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import PeerConfig
@@ -18,6 +17,7 @@ from ringgossip.storage.holdings.whole_copies import why_whole
 from ringgossip.storage.incoming import spares
 from ringgossip.storage.store import Store
 from ringgossip.storage.upkeep.probe import Facilities, PrivateVolumes, probe
+from tests.helpers.four_versions import DATA, download, replica, version
 
 pytestmark = pytest.mark.linux
 

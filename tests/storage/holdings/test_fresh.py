@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from stores import MIB, content, flip, publish
 
 from ringgossip.content.chunks import decompress, hash_bytes
 from ringgossip.folders.sharing.reading import Reading, Unfinished
@@ -16,6 +15,7 @@ from ringgossip.storage.files.disk import ChunkChanged, Signature
 from ringgossip.storage.holdings import fresh, reader
 from ringgossip.storage.published import files
 from ringgossip.storage.store import Store
+from tests.helpers.stores import MIB, content, flip, publish
 
 DATA = content(2 * MIB)
 

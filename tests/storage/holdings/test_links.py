@@ -10,13 +10,13 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from four_versions import DATA, download, follow, replica, version
-from stores import MIB, read_all
 
 from ringgossip.storage.files.folders import copy_with_times
 from ringgossip.storage.holdings import links
 from ringgossip.storage.incoming import in_place, receiving, spares
 from ringgossip.storage.store import Store
+from tests.helpers.four_versions import DATA, download, follow, replica, version
+from tests.helpers.stores import MIB, read_all
 
 pytestmark = [pytest.mark.linux, pytest.mark.slow]
 COUNT = "SELECT count(*) - 1099 FROM games"  # equals the sequence

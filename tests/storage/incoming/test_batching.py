@@ -4,7 +4,6 @@ import errno
 from functools import partial
 
 import pytest
-from stores import content, fill, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage import layout
@@ -12,6 +11,7 @@ from ringgossip.storage.files import group_sync
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.index import manifest_cache
 from ringgossip.storage.store import Store
+from tests.helpers.stores import content, fill, manifest_of, publish, read_all, receive, record_of
 
 
 def filled(store, names, **changes):

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from floats import versions
-from stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.content import chunks, planes
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.storage.store import Store
+from tests.helpers.floats import versions
+from tests.helpers.stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
 if not chunks.can_compress():
     pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)

@@ -4,13 +4,13 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
-from checkpoints import folder_content
-from stores import read_all, receive
 
 from ringgossip.content.record import Life, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.store import Store
+from tests.helpers.checkpoints import folder_content
+from tests.helpers.stores import read_all, receive
 
 CHUNK = 4096
 

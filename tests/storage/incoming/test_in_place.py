@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from four_versions import CHUNK, DATA, download, replica
-from stores import MIB, flip, manifest_of, read_all, record_of
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.errors import StoreError
 from ringgossip.storage.incoming import in_place, receiving, spares
 from ringgossip.storage.store import NoRoom, Store
+from tests.helpers.four_versions import CHUNK, DATA, download, replica
+from tests.helpers.stores import MIB, flip, manifest_of, read_all, record_of
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(fcntl, "F_SETLEASE"), reason="only Linux has leases"),

@@ -5,8 +5,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from four_versions import CHUNK, DATA, download, follow, replica, version
-from stores import MIB, manifest_of, record_of
 
 from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
@@ -15,6 +13,8 @@ from ringgossip.config.settings import DiskRules
 from ringgossip.storage.incoming import receiving, reserve, spares
 from ringgossip.storage.layout import allocated
 from ringgossip.storage.store import Store
+from tests.helpers.four_versions import CHUNK, DATA, download, follow, replica, version
+from tests.helpers.stores import MIB, manifest_of, record_of
 
 pytestmark = pytest.mark.linux
 

@@ -10,15 +10,15 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from stores import MIB, content, fill, manifest_of, read_all, receive, record_of
-from stores import flip as flip_keeping_mtime
-from waiting import until
 
 from ringgossip.content.chunks import compress
 from ringgossip.content.record import Record
 from ringgossip.storage.files import disk
 from ringgossip.storage.index import tables
 from ringgossip.storage.store import Store
+from tests.helpers.stores import MIB, content, fill, manifest_of, read_all, receive, record_of
+from tests.helpers.stores import flip as flip_keeping_mtime
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -4,11 +4,10 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from artifacts import Origin, manifest_of
-
 from ringgossip.content.archive import End, entry_for
 from ringgossip.content.record import Record
 from ringgossip.storage.store import Store
+from tests.helpers.artifacts import Origin, manifest_of
 
 ALICE = Origin()
 

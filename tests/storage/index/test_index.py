@@ -5,11 +5,11 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from waiting import TIMEOUT, until
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.index.connection import Index
+from tests.helpers.waiting import TIMEOUT, until
 
 
 @pytest.fixture

@@ -8,9 +8,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import stores
-from artifacts import manifest_of
-from games import large_games
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
@@ -18,6 +15,9 @@ from ringgossip.storage.files.disk import NoRoom, Signature
 from ringgossip.storage.index import manifest_cache, manifests, tables
 from ringgossip.storage.index.tables import ChangesRow
 from ringgossip.storage.store import Store
+from tests.helpers import stores
+from tests.helpers.artifacts import manifest_of
+from tests.helpers.games import large_games
 
 BASE, OTHER, NEWER = (manifest_of(5, name) for name in ("base", "other", "newer"))
 

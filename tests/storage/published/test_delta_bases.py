@@ -3,8 +3,6 @@
 from pathlib import Path
 
 import pytest
-from artifacts import Origin, manifest_of
-from stores import MIB, content, publish
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import hash_bytes
@@ -14,6 +12,8 @@ from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings.table import PlaceTable
 from ringgossip.storage.published import files
 from ringgossip.storage.store import Store
+from tests.helpers.artifacts import Origin, manifest_of
+from tests.helpers.stores import MIB, content, publish
 
 OLD = content(2 * MIB)
 

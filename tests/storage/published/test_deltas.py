@@ -12,15 +12,15 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from games import large_games
-from stores import flip, publish, read_all, record_of
-from waiting import until
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
 from ringgossip.storage.snapshots import keeping
 from ringgossip.storage.store import Store
+from tests.helpers.games import large_games
+from tests.helpers.stores import flip, publish, read_all, record_of
+from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("both_formats")]
 

@@ -8,8 +8,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
-from games import large_games
-from stores import publish, read_all
 
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.content.record import Record
@@ -18,6 +16,8 @@ from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
 from ringgossip.storage.snapshots import keeping, overlays
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store
+from tests.helpers.games import large_games
+from tests.helpers.stores import publish, read_all
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("both_formats")]
 

@@ -4,12 +4,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from checkpoints import write
-from stores import MIB, content, publish, read_all
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
+from tests.helpers.checkpoints import write
+from tests.helpers.stores import MIB, content, publish, read_all
 
 
 @pytest.fixture(autouse=True)

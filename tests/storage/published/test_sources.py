@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from checkpoints import folder_content, write
-from stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.content.record import Life
 from ringgossip.protocol.policy.persisted_flags import EVICTED
 from ringgossip.storage.published import sources
 from ringgossip.storage.store import Store
+from tests.helpers.checkpoints import folder_content, write
+from tests.helpers.stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
 SHARD = content(2 * MIB + 5)
 

@@ -6,12 +6,12 @@ from contextlib import closing
 from dataclasses import astuple
 
 import pytest
-from database_image import image_of
 
 from ringgossip.content.kinds.games import count_games
 from ringgossip.storage.snapshots.counting import GameCounter
 from ringgossip.storage.snapshots.roster import read_runs
 from ringgossip.storage.snapshots.row_counts import RowCounter
+from tests.helpers.database_image import image_of
 
 PAGE = 512  # Small pages give the b-tree three levels.
 TABLE = "CREATE TABLE games(id INTEGER PRIMARY KEY, game_status, board_type, num_players, body)"

@@ -7,7 +7,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from waiting import until
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
@@ -17,6 +16,7 @@ from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.source import copy_database
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 

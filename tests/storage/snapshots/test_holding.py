@@ -7,11 +7,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from waiting import until
 
 from ringgossip.storage.snapshots import following
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.wal import read_position
+from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.linux, pytest.mark.slow]
 

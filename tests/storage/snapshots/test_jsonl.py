@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from stores import publish, read_all
 
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.kinds.jsonl import count_games, is_start_of_any, is_whole_value, why_not_database
@@ -19,6 +18,7 @@ from ringgossip.storage.layout import Space
 from ringgossip.storage.published.originals import Original
 from ringgossip.storage.snapshots import jsonl
 from ringgossip.storage.store import Store
+from tests.helpers.stores import publish, read_all
 
 pytestmark = pytest.mark.usefixtures("both_formats")
 

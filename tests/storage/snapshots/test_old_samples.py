@@ -6,9 +6,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from stores import publish
 
 from ringgossip.storage.store import Store
+from tests.helpers.stores import publish
 from tests.storage.sql_scripts import fill_sql, run
 
 FIELDS_OF_0_5 = 8

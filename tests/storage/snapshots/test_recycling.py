@@ -6,8 +6,6 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from games import RandomWriter, large_games
-from stores import flip, publish, read_all
 
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.disk import ChunkChanged
@@ -15,6 +13,8 @@ from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store
+from tests.helpers.games import RandomWriter, large_games
+from tests.helpers.stores import flip, publish, read_all
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

@@ -13,12 +13,12 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from games import add_games, count_committed, create_games_db
-from processes import read_proc
-from waiting import until
 
 from ringgossip.content.kinds.games import verify_game_count
 from ringgossip.storage.snapshots.helper import SnapshotHelper
+from tests.helpers.games import add_games, count_committed, create_games_db
+from tests.helpers.processes import read_proc
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,6 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from games import add_games, create_games_db, stop
-from waiting import TIMEOUT
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity
@@ -23,6 +21,8 @@ from ringgossip.errors import ArtifactRefused, SnapshotPostponed, StoreError
 from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.standalone import page_checksum
+from tests.helpers.games import add_games, create_games_db, stop
+from tests.helpers.waiting import TIMEOUT
 
 pytestmark = pytest.mark.slow
 

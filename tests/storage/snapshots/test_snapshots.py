@@ -12,8 +12,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from games import read_committed, start_writer, stop
-from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip._base.signature import Signature
@@ -28,6 +26,8 @@ from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.samples import Sample
+from tests.helpers.games import read_committed, start_writer, stop
+from tests.helpers.waiting import TIMEOUT, until
 
 CHUNK = 65536
 

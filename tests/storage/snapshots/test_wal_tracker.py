@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import IO
 
 import pytest
-from database_image import image_of
 
 from ringgossip.storage.snapshots.tracking import WalTracker
+from tests.helpers.database_image import image_of
 
 
 class Writer:

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 from typing import cast
 
 import pytest
-from games import create_games_db
-from stores import MIB, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.index import tables
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import ChunkChanged, Store
+from tests.helpers.games import create_games_db
+from tests.helpers.stores import MIB, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 
 
 def move(data: Path) -> None:

@@ -3,11 +3,11 @@
 from pathlib import Path
 
 import pytest
-from stores import manifest_of, record_of
 
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.store import Store
+from tests.helpers.stores import manifest_of, record_of
 
 FILES = 20_000
 

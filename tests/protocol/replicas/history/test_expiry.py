@@ -4,8 +4,6 @@ from dataclasses import replace
 
 import pytest
 import yaml
-from cores import KB, core, told, world_of
-from manual import TEXTS
 
 from ringgossip.config import RetentionRule, load_config
 from ringgossip.content.record import ArtifactKey
@@ -14,6 +12,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, RemoveCopy
 from ringgossip.protocol.settings import RuleSettings, rules_of
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import KB, core, told, world_of
+from tests.helpers.manual import TEXTS
 
 DAY = 86400
 KEY = ArtifactKey("games", "n0", "g.db")

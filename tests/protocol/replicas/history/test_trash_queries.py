@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, act, core, publish_with, world_of
 
 from ringgossip.content.record import Life, Record
 from ringgossip.protocol.replicas.holdings.inventory import LEASE
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import HistoryWanted
+from tests.helpers.cores import KB, act, core, publish_with, world_of
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, core, drain, publish_with, request, world_of
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Keep, Quota, RetentionRule
@@ -13,6 +12,7 @@ from ringgossip.protocol.replicas.history.undo_copies import WEEK
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import KB, core, drain, publish_with, request, world_of
 
 TAKES = RuleSettings(want=("models",), copies=1)
 TRAINER, PLAYER, OTHER = 0, 1, 2

@@ -4,7 +4,6 @@ import re
 from functools import partial
 
 import pytest
-from manual import table_rows
 
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.content.record import EPOCH
@@ -16,6 +15,7 @@ from ringgossip.protocol.replicas.deleted_games import extraction
 from ringgossip.protocol.replicas.holdings.claims import TEXTS, Claim, public_name
 from ringgossip.protocol.replicas.holdings.inventory import LEASE
 from ringgossip.protocol.requests.answers import GcRequest
+from tests.helpers.manual import table_rows
 from tests.protocol.replicas.guarded_node import FUTURE, PAST, SERIES, Node
 
 EVICTIONS = (Cause.KEEP, Cause.SURPLUS, Cause.NO_ROOM)

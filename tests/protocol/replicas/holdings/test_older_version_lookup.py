@@ -4,8 +4,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from artifacts import Origin, manifest_of
-from cores import KB, act, core, request, told, world_of
 from pytest import MonkeyPatch
 
 from ringgossip.content.record import ArtifactKey, Life, Record
@@ -20,6 +18,8 @@ from ringgossip.protocol.requests.answers import RollbackRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Records, VersionsWanted
+from tests.helpers.artifacts import Origin, manifest_of
+from tests.helpers.cores import KB, act, core, request, told, world_of
 
 KEY = ArtifactKey("models", "n0", "best.pth")
 

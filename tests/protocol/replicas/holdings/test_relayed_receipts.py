@@ -6,8 +6,6 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
-from artifacts import CLUSTER, Origin, manifest_of
-from cores import context_of
 
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
@@ -20,6 +18,8 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.simulation.signer import Authority
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import Holding, HoldingsList, Interest, Relayed
+from tests.helpers.artifacts import CLUSTER, Origin, manifest_of
+from tests.helpers.cores import context_of
 
 AUTHORITY = Authority(CLUSTER)
 SIGNERS = {name: AUTHORITY.enroll(name) for name in ("alice", "bob", "mia", "mallory")}

@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-from artifacts import Origin, manifest_of
 from hypothesis import given
 from hypothesis import strategies as st
 from pytest import MonkeyPatch
@@ -15,6 +14,7 @@ from ringgossip.protocol.replicas.holdings import replica_map
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.replicas.holdings.replica_map import Out, ReplicaMap, entry_of
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted
+from tests.helpers.artifacts import Origin, manifest_of
 
 ON = LinkId(1)
 ORIGIN = Origin()

@@ -4,8 +4,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from cores import KB, core, holders, sync, told, world_of
-from facts import says
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactShown, StorageTrouble
@@ -16,6 +14,8 @@ from ringgossip.protocol.replicas.holdings.shared_storage import Shown
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import PlaceWanted
+from tests.helpers.cores import KB, core, holders, sync, told, world_of
+from tests.helpers.facts import says
 
 ALL = RuleSettings(want=tuple(KINDS), copies=2)
 NONE = RuleSettings(want=(), copies=0)

@@ -3,11 +3,11 @@
 from functools import partial
 
 import pytest
-from cores import KB, core, holders, quiet, world_of
 
 from ringgossip.protocol.requests.answers import DrainReport
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.cores import KB, core, holders, quiet, world_of
 
 TICKET = 10**6
 

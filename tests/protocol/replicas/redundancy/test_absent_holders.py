@@ -4,7 +4,6 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from cores import KB, act, core, drain, holders, told, world_of
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted, CopiesMissing, TransferStarted
@@ -14,6 +13,7 @@ from ringgossip.protocol.replicas.redundancy.absent_holders import max_awaited
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import ABSENT_KEY_BYTES, AbsentHolder
+from tests.helpers.cores import KB, act, core, drain, holders, told, world_of
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, core, drain, holders, rows, sync, told, world_of
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactLost, CopiesMissing, PeerLost, VersionLost
@@ -11,6 +10,7 @@ from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.views import ArtifactView
 from ringgossip.simulation.world import PeerSpec, World
+from tests.helpers.cores import KB, core, drain, holders, rows, sync, told, world_of
 
 KEY = ArtifactKey("games", "worker", "games.db")
 TAKER = RuleSettings(want=("games",), copies=0)

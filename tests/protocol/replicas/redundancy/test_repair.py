@@ -4,7 +4,6 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from cores import KB, act, core, drain, holders, publish_with, quiet, rows, sync, told, world_of
 
 from ringgossip.content.record import Record
 from ringgossip.events import CopiesComplete, CopiesMissing, CopyConfirmed, DrainCompleted, PushRefused
@@ -14,6 +13,7 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import OfferAnswered
+from tests.helpers.cores import KB, act, core, drain, holders, publish_with, quiet, rows, sync, told, world_of
 
 NONE = RuleSettings(copies=0)
 

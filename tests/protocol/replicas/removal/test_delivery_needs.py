@@ -5,7 +5,6 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from cores import KB, core, world_of
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Keep
@@ -16,6 +15,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.storage.delivery.ledger import Entry
+from tests.helpers.cores import KB, core, world_of
 
 USUAL = RuleSettings(want=("models", "files"), copies=1)
 NO_RESERVE = replace(USUAL, keep=(Keep(kind="files", bytes=15 * KB),), disk=DiskRules(floor_bytes=0))

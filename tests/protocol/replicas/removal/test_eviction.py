@@ -2,9 +2,6 @@
 
 from dataclasses import replace
 
-from artifacts import Origin, manifest_of
-from cores import KB, core, holders, publish_with, sync, told, world_of
-from facts import says
 from pytest import MonkeyPatch
 
 from ringgossip.config.settings import Keep
@@ -17,6 +14,9 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Pledged, PledgeWanted
+from tests.helpers.artifacts import Origin, manifest_of
+from tests.helpers.cores import KB, core, holders, publish_with, sync, told, world_of
+from tests.helpers.facts import says
 
 
 def keepers(*rules: Keep | None, copies: int = 1, groups: dict[int, str] | None = None) -> World:

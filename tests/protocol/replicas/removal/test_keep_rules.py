@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, core, sync, told, world_of
 
 from ringgossip.config.settings import Keep
 from ringgossip.content.record import NO_LIFE, ArtifactKey
@@ -11,6 +10,7 @@ from ringgossip.events import ArtifactCompleted
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
+from tests.helpers.cores import KB, core, sync, told, world_of
 
 USUAL = RuleSettings(want=tuple(KINDS), copies=1)
 NAMES = ["8", "9", "10", "11"]

@@ -3,10 +3,10 @@
 from random import Random
 
 import pytest
-from artifacts import Origin, manifest_of
 
 from ringgossip.config.settings import Keep
 from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
+from tests.helpers.artifacts import Origin, manifest_of
 
 ORIGIN = Origin()
 RECORDS = [ORIGIN.record(manifest_of(1 + number % 3, str(number)), str(number)) for number in range(12)]

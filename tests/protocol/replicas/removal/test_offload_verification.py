@@ -3,9 +3,9 @@
 from unittest.mock import patch
 
 import pytest
-from cores import ask, core, publish_with, quiet, request, start, world_of
 
 from ringgossip.protocol.requests.answers import OffloadRequest
+from tests.helpers.cores import ask, core, publish_with, quiet, request, start, world_of
 
 
 def test_lost_offer_is_repeated_although_another_member_holds_the_file() -> None:
