@@ -44,7 +44,7 @@ settings.load_profile("ringgossip")
 settings.register_profile("random", settings.get_profile("ringgossip"), derandomize=False)
 
 # These folders test whole clusters, so their tests are `slow` without a mark of their own.
-_SLOW_FOLDERS = [_TESTS / name for name in ("cluster", "search")]
+_SLOW_FOLDERS = ("cluster", "search")
 _LONGEST_FOLDERS = ("cluster", "search", "stories")
 
 
@@ -80,14 +80,18 @@ def pytest_collection_modifyitems(
     """
     is_linux = hasattr(os, "posix_fadvise")  # `tests/portable` removes it, to emulate another system.
     for item in items:
-        if item.path.parent in _SLOW_FOLDERS or item.get_closest_marker("release"):
+        if _is_under(item, _SLOW_FOLDERS) or item.get_closest_marker("release"):
             item.add_marker(pytest.mark.slow)
         if not is_linux and item.get_closest_marker("linux"):
             item.add_marker(pytest.mark.skip(reason="only Linux can do this"))
     yield
     if hasattr(config, "workerinput"):
         slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
-        items.sort(key=lambda item: (item.path.parent.name not in _LONGEST_FOLDERS, -slow[item.path]))
+        items.sort(key=lambda item: (not _is_under(item, _LONGEST_FOLDERS), -slow[item.path]))
+
+
+def _is_under(item: pytest.Item, folders: tuple[str, ...]) -> bool:
+    return any(item.path.is_relative_to(_TESTS / folder) for folder in folders)
 
 
 def pytest_collection_finish() -> None:

@@ -192,15 +192,17 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
             assert (peer.name, str(peer.address), peer.data) == ("alice", alice.address, alice.data)
             return use(peer)
 
-    if name == "expire":  # `tests/node/sharing/test_mirror.py` has the successful case.
+    if name == "expire":  # `tests/node/mirror/test_mirror.py` has the successful case.
         with pytest.raises(UsageError, match="not mirrored"):
             run()
         return
-    if name == "commit":  # `tests/node/commits/test_commits.py` has the successful case.
+    if name == "commit":  # `tests/node/mirror/test_commits.py` has the successful case.
         with pytest.raises(UsageError, match="not in a mirror with commits"):
             run()
         return
-    if name == "wait_for_all":  # `tests/search/test_delivering.py` has the successful case.
+    if (
+        name == "wait_for_all"
+    ):  # `tests/node/delivery/test_delivery_into_shared_folder.py` has the successful case.
         with pytest.raises(UsageError, match="no rule of `deliver:`"):
             run()
         return

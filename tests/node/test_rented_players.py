@@ -5,10 +5,10 @@ from functools import partial
 import pytest
 
 from ringgossip.errors import OperationFailed
-from tests.search import machine
-from tests.search.quiet import until_quiet
-from tests.search.scenarios import Start, on, save
-from tests.search.training import MIRROR, PLAYER, last, train
+from tests.helpers.mirrors.training import MIRROR, PLAYER, last, train
+from tests.helpers.virtual import machine
+from tests.helpers.virtual.quiet import until_quiet
+from tests.helpers.virtual.scenarios import Start, on, save
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

@@ -30,12 +30,12 @@ from ringgossip.simulation.debugging import Budget
 from ringgossip.simulation.explore.drawing import Data
 from ringgossip.simulation.explore.search import simplest, story_text
 from tests.helpers.known_failures import header_of
-from tests.search.databases import READERS
+from tests.helpers.virtual.databases import READERS
+from tests.helpers.virtual.history import Finding
+from tests.helpers.virtual.programs import ACCIDENTS, ROTATIONS
 from tests.search.drawing import draw
 from tests.search.fixed import FIXED, RUNS
-from tests.search.history import Finding
 from tests.search.playing import Play
-from tests.search.programs import ACCIDENTS, ROTATIONS
 from tests.search.replacements import ReplacementSteps
 from tests.search.seeding import fix_order_of_sets
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from random import Random
 
 from ringgossip.simulation.explore.drawing import Data
-from tests.search.files import files_in
-from tests.search.history import Finding
-from tests.search.machine import Machine
+from tests.helpers.virtual.files import files_in
+from tests.helpers.virtual.history import Finding
+from tests.helpers.virtual.machine import Machine
 from tests.search.oracle import Oracle
 
 _NAMES = ("model.pt", "optimizer.pt", "latest", "best/model.pt", "step-{n}/a", "step-{n}/b", "epoch_{n}.pt")

@@ -15,10 +15,10 @@ from random import Random
 
 from ringgossip.simulation.explore import drawing as simulator
 from ringgossip.simulation.explore.drawing import LOG, MODEL, POINTER, SERIES, Data
+from tests.helpers.virtual.programs import CHECKPOINT, REPORT, SIDECAR, WAYS
 from tests.search.commits import draw_commits
 from tests.search.fleets import draw_fleet
 from tests.search.hosts import draw_hosts
-from tests.search.programs import CHECKPOINT, REPORT, SIDECAR, WAYS
 from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements
 from tests.search.runs import draw_run, with_commands
 from tests.search.steps import Steps

@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from tests.search.commands import JoinedMachine
-from tests.search.files import files_in, labels_in
-from tests.search.history import EXTRACTION, Finding, History
-from tests.search.machine import Machine
+from tests.helpers.virtual.commands import JoinedMachine
+from tests.helpers.virtual.files import files_in, labels_in
+from tests.helpers.virtual.history import EXTRACTION, Finding, History
+from tests.helpers.virtual.machine import Machine
 
 
 class DeletedGames:

@@ -3,8 +3,8 @@
 from random import Random
 
 from ringgossip.simulation.explore.drawing import MODEL, Data
-from tests.search.databases import READERS
-from tests.search.programs import ACCIDENTS, ROTATIONS, WAYS
+from tests.helpers.virtual.databases import READERS
+from tests.helpers.virtual.programs import ACCIDENTS, ROTATIONS, WAYS
 
 TRAINER = {"command": "start", "share": [{"kind": "models", "mirror": True}], "deliver": [{"kind": "games"}]}
 PLAYER = {"command": "join", "share": [{"kind": "games"}], "deliver": [{"kind": "models"}]}

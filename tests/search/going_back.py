@@ -7,9 +7,9 @@ ended it.
 from pathlib import Path
 
 from ringgossip.errors import RinggossipError
-from tests.search.files import labels_in
-from tests.search.history import Data, Finding, History
-from tests.search.machine import Machine
+from tests.helpers.virtual.files import labels_in
+from tests.helpers.virtual.history import Data, Finding, History
+from tests.helpers.virtual.machine import Machine
 
 # A story with one of these steps or settings has no room to spare, or versions that no folder has shared.
 _STEPS = {"publish", "offload", "gc", "change", "retire_gone", "fill_disk"}

@@ -17,12 +17,12 @@ from pathlib import Path
 from random import Random
 
 from ringgossip.simulation.explore.drawing import Data
-from tests.search.commands import ImportedMachine
-from tests.search.history import Finding
-from tests.search.machine import Machine
+from tests.helpers.virtual.commands import ImportedMachine
+from tests.helpers.virtual.history import Finding
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.virtual_time import next_tick, touch
 from tests.search.oracle import Oracle
 from tests.search.steps import Steps
-from tests.search.virtual_time import next_tick, touch
 
 COMMON = "selfplay/gumbel.jsonl"  # A program appends to this path on every host.
 MERGED = "games/canonical_x.db"

@@ -8,9 +8,9 @@ import json
 import re
 
 from ringgossip.simulation.explore.drawing import POINTER
-from tests.search.files import content, files_in
-from tests.search.history import Finding, History
-from tests.search.machine import Machine
+from tests.helpers.virtual.files import content, files_in
+from tests.helpers.virtual.history import Finding, History
+from tests.helpers.virtual.machine import Machine
 
 
 def _is_reported(machine: Machine, name: str) -> bool:

@@ -22,7 +22,7 @@ from math import inf
 from pathlib import Path
 
 from ringgossip.simulation.explore.drawing import POINTER, Data
-from tests.search.files import (
+from tests.helpers.virtual.files import (
     bytes_in,
     content,
     files_in,
@@ -32,21 +32,14 @@ from tests.search.files import (
     labels_in_bucket,
     number,
 )
-from tests.search.history import Finding, History
-from tests.search.machine import Machine
+from tests.helpers.virtual.history import Finding, History
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.programs import CHECKPOINT, INDEX, SERIES, SHARDED, SHARDS, SIDECAR, STATE, TAG
 from tests.search.obstacles import Obstacles
-from tests.search.programs import CHECKPOINT, INDEX, SERIES, SHARDED, SHARDS, SIDECAR, STATE, TAG
 
 _MAX_ROTATED = 10  # delivered checkpoints that their trainer has deleted, without a mirror
 _MAX_EXPIRED = 2  # expired names on one disk: a series' last checkpoint, and a pointer's target
 _SPARE_BYTES = 256 * 1024
-
-
-def is_busy(machine: Machine) -> bool:
-    """Return whether a machine's `status` shows that something is wrong or still to come."""
-    return bool(machine.peer.missing) or any(
-        one["severity"] != "note" for one in machine.peer.status()["problems"]
-    )
 
 
 def _rule(machine: Machine, kind: str, name: str) -> Data | None:

@@ -16,18 +16,19 @@ from ringgossip._base.log import log
 from ringgossip.folders.sharing.early import EarlyFinish
 from ringgossip.identity.authority import create_cluster
 from ringgossip.simulation.explore.drawing import Data
-from tests.search import virtual_time
-from tests.search.commands import MACHINES, ImportedMachine
+from tests.helpers.virtual import virtual_time
+from tests.helpers.virtual.commands import MACHINES, ImportedMachine
+from tests.helpers.virtual.disks import SmallDisks, network_volumes
+from tests.helpers.virtual.files import MEMORY
+from tests.helpers.virtual.history import Finding, History
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.programs import ACCIDENTS
+from tests.helpers.virtual.quiet import is_busy
 from tests.search.commits import CommitOracle
-from tests.search.disks import SmallDisks, network_volumes
 from tests.search.extracts import DeletedGames, Extractions, UnsentGames
-from tests.search.files import MEMORY
 from tests.search.going_back import EarlierModels
-from tests.search.history import Finding, History
 from tests.search.hosts import HostOracle
-from tests.search.machine import Machine
-from tests.search.oracle import Oracle, is_busy
-from tests.search.programs import ACCIDENTS
+from tests.search.oracle import Oracle
 from tests.search.replacements import ReplacementOracle, ReplacementSteps
 from tests.search.reserves import LastCheckpoints
 from tests.search.seeding import seeded

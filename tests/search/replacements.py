@@ -24,14 +24,14 @@ import trio
 
 from ringgossip.bucket.restore import SQLITE
 from ringgossip.simulation.explore.drawing import Data
-from tests.search.commands import ImportedMachine
-from tests.search.files import files_in
-from tests.search.history import Finding, Game
+from tests.helpers.virtual.commands import ImportedMachine
+from tests.helpers.virtual.files import files_in
+from tests.helpers.virtual.history import Finding, Game
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.programs import remove
+from tests.helpers.virtual.virtual_time import next_tick, touch
 from tests.search.hosts import COMMON, PLAYER, TRAINER, HostSteps, add_games, count_games
-from tests.search.machine import Machine
 from tests.search.oracle import Oracle
-from tests.search.programs import remove
-from tests.search.virtual_time import next_tick, touch
 
 DATABASE = "games/selfplay.db"  # Every host records into this path.
 _SENDING = 20  # seconds in which a game reaches the trainers that run

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from ringgossip._base import disks
 from ringgossip.simulation.explore.drawing import POINTER
-from tests.search.disks import default_limits, deleted_but_open
-from tests.search.files import content, files_in, labels, labels_in
-from tests.search.history import Finding, History
-from tests.search.machine import Machine
-from tests.search.programs import CHECKPOINT
+from tests.helpers.virtual.disks import default_limits, deleted_but_open
+from tests.helpers.virtual.files import content, files_in, labels, labels_in
+from tests.helpers.virtual.history import Finding, History
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.programs import CHECKPOINT
 
 RELEASE_SECONDS = 60  # A peer reads its free space twice in this time.
 

@@ -3,8 +3,8 @@
 from random import Random
 
 from ringgossip.simulation.explore.drawing import Data
+from tests.helpers.virtual.programs import CHECKPOINT, SERIES, WAYS
 from tests.search.fleets import DATABASE
-from tests.search.programs import CHECKPOINT, SERIES, WAYS
 
 
 def with_commands(peers: list[Data]) -> list[Data]:

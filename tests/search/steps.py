@@ -18,16 +18,16 @@ from ringgossip.errors import RinggossipError
 from ringgossip.node.peer import Peer
 from ringgossip.results import Artifact
 from ringgossip.simulation.explore.drawing import Data
-from tests.search.commands import JoinedMachine
+from tests.helpers.virtual.commands import JoinedMachine
+from tests.helpers.virtual.databases import read_games
+from tests.helpers.virtual.disks import SmallDisks
+from tests.helpers.virtual.files import JOURNALS, bytes_in, files_in, labels_in, labels_in_bucket, number
+from tests.helpers.virtual.history import Finding, History
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.programs import ACCIDENTS, INDEX, RESULT, SERIES, SHARDED, SIDECAR, remove
+from tests.helpers.virtual.virtual_time import next_tick, real_sleep, touch
 from tests.search.commits import state_of
-from tests.search.databases import read_games
-from tests.search.disks import SmallDisks
-from tests.search.files import JOURNALS, bytes_in, files_in, labels_in, labels_in_bucket, number
-from tests.search.history import Finding, History
-from tests.search.machine import Machine
-from tests.search.programs import ACCIDENTS, INDEX, RESULT, SERIES, SHARDED, SIDECAR, remove
 from tests.search.reserves import RELEASE_SECONDS, is_short, releasable
-from tests.search.virtual_time import next_tick, real_sleep, touch
 
 _TIMEOUT = 20.0
 _UNPUBLISHED = "the drain ended before"

@@ -18,13 +18,13 @@ from ringgossip.storage.delivery.ownership import Found
 from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.incoming.reuse import Reuse
 from ringgossip.storage.incoming.spares import Spares
+from tests.helpers.virtual.files import labels_in
+from tests.helpers.virtual.game_pairs import GAMES
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.roomy_disks import roomy_disk  # noqa: F401
+from tests.helpers.virtual.scenarios import MODELS, Start, on
+from tests.helpers.virtual.virtual_time import next_tick
 from tests.helpers.waiting import until_async
-from tests.search.files import labels_in
-from tests.search.game_pairs import GAMES
-from tests.search.machine import Machine
-from tests.search.roomy_disks import roomy_disk  # noqa: F401
-from tests.search.scenarios import MODELS, Start, on
-from tests.search.virtual_time import next_tick
 
 pytestmark = pytest.mark.linux
 _DATABASE_BYTES = 8 * 2**20

@@ -31,17 +31,17 @@ from ringgossip.storage.incoming import in_place
 from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource
 from tests.helpers.known_failures import KnownFailure, expected_to_fail
+from tests.helpers.virtual.files import bytes_in, labels_in, labels_in_bucket
+from tests.helpers.virtual.history import History
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.programs import Programs
+from tests.helpers.virtual.virtual_time import Jobs
 from tests.search.__main__ import LONG_RUN, SITUATIONS, discount_races, main, play, summarize
 from tests.search.drawing import draw
-from tests.search.files import bytes_in, labels_in, labels_in_bucket
 from tests.search.fixed import KNOWN, RUNS
-from tests.search.history import History
-from tests.search.machine import Machine
 from tests.search.playing import Play
-from tests.search.programs import Programs
 from tests.search.seeding import seeded
 from tests.search.steps import Steps
-from tests.search.virtual_time import Jobs
 
 pytestmark = pytest.mark.linux
 STORIES = Path(__file__).with_name("stories")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.search.scenarios import MIRROR, Start, on, save
+from tests.helpers.virtual.scenarios import MIRROR, Start, on, save
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

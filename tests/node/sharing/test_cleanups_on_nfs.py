@@ -7,8 +7,8 @@ import trio
 
 from ringgossip.cli.doctor import check_peer
 from ringgossip.node.sharing import held
-from tests.search.machine import Machine
-from tests.search.scenarios import Start, on
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.scenarios import Start, on
 
 pytestmark = pytest.mark.linux
 GAMES = {"kind": "games"}

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from ringgossip.protocol.replicas.history import trash
-from tests.node.mirror_run import REST, Run, files, full, on_peers, restart, write
-from tests.search.quiet import until_quiet
+from tests.helpers.mirrors.mirror_run import REST, Run, files, full, on_peers, restart, write
+from tests.helpers.virtual.quiet import until_quiet
 
 pytestmark = pytest.mark.slow
 

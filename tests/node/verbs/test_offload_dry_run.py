@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from ringgossip.errors import RinggossipError
-from tests.search.scenarios import on
+from tests.helpers.virtual.scenarios import on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 REFUSED = [

@@ -11,8 +11,8 @@ import trio
 from ringgossip.cli.app import app
 from ringgossip.errors import OperationFailed
 from ringgossip.storage.published import originals
-from tests.node.committing import PLAYER, shown, write
-from tests.search.scenarios import MODELS, on
+from tests.helpers.mirrors.committing import PLAYER, shown, write
+from tests.helpers.virtual.scenarios import MODELS, on
 
 pytestmark = pytest.mark.linux
 pair = on(a={"share": [MODELS]}, b=PLAYER)

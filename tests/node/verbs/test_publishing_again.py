@@ -7,7 +7,7 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip.content.order import position
-from tests.search.scenarios import MODELS, on
+from tests.helpers.virtual.scenarios import MODELS, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

@@ -1,6 +1,6 @@
 """A member whose release is too old is refused, and joins once it is upgraded.
 
-The old peer here only states an old version. `tests/cluster/test_upgrade.py` has real ones.
+The old peer here only states an old version. `tests/cluster/upgrades/test_upgrade.py` has real ones.
 """
 
 from dataclasses import replace

@@ -39,7 +39,7 @@ from ringgossip.errors import RinggossipError
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
-from tests.search import virtual_time
+from tests.helpers.virtual import virtual_time
 
 SETUPS: dict[str, dict[str, Any]] = yaml.safe_load(Path(__file__).with_name("setups.yaml").read_text())[
     "setups"

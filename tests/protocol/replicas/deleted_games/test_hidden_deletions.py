@@ -8,7 +8,7 @@ from ringgossip.protocol.replicas.deleted_games import extraction, hidden_deleti
 from ringgossip.protocol.replicas.removal.guard import Unmet
 from ringgossip.protocol.routine.announcing import only_content_changed
 from ringgossip.storage.incoming.changed_replicas import Kept, Verdict, judge
-from tests.protocol.replicas.cleanup_holder import ROOMY, Holder
+from tests.protocol.replicas.deleted_games.cleanup_holder import ROOMY, Holder
 
 FULL = DiskUse(used=10**12, free=10**6)
 

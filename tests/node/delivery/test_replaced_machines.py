@@ -1,0 +1,271 @@
+"""A machine is replaced under its name: its games stay where programs look for them, each once."""
+
+import shutil
+import sqlite3
+from collections import Counter
+from contextlib import closing
+
+import pytest
+import trio
+
+from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import INTERVAL
+from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, play
+from tests.helpers.virtual.scenarios import on, problems
+from tests.helpers.waiting import until_async
+
+pytestmark = pytest.mark.slow
+
+GAMES = {"kind": "games"}
+READER = {"role": "training", "deliver": [GAMES]}
+OLD = [f"old-{number}" for number in range(30)]
+each_format = pytest.mark.parametrize("name", ["s.db", "s.jsonl"])
+
+
+async def finds(machine, *expected):
+    """Wait until a machine's programs find these games once each, and see that it stays so."""
+
+    def is_right():
+        try:
+            return games(machine) == Counter(expected)
+        except (OSError, sqlite3.Error):
+            return False  # A link is about to be changed.
+
+    with trio.move_on_after(40):
+        while not is_right():
+            await trio.sleep(0.5)
+    await trio.sleep(6)
+    assert games(machine) == Counter(expected), files(machine)
+
+
+async def lose(machine, *, keeps_files=False):
+    await machine.stop()
+    shutil.rmtree(machine.data)
+    if not keeps_files:
+        shutil.rmtree(machine.work)
+
+
+async def replace_player(start, player, reader, name):
+    play(player, name, *OLD)
+    await finds(reader, *OLD)
+    await lose(player)
+    play(player, name, "new")
+    await start(player)
+
+
+def delete_games(path, *deleted):
+    if path.suffix == ".jsonl":
+        lines = path.read_text().splitlines(keepends=True)
+        path.write_text("".join(line for line in lines if line.split('"')[3] not in deleted))
+    else:
+        with closing(sqlite3.connect(path)) as database, database:
+            database.executemany("DELETE FROM games WHERE game_id = ?", [(game,) for game in deleted])
+
+
+@each_format
+@pytest.mark.parametrize(
+    "rule", [{}, {"link": False, "by_node": False, "dedupe": True}], ids=["link", "copy"]
+)
+def test_reader_keeps_the_games_of_each_replaced_machine_until_they_are_ended(tmp_path, name, rule):
+    @on(a=READER | {"deliver": [GAMES | rule]}, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        await replace_player(start, b, a, name)
+        await finds(a, *OLD, "new")
+        await lose(b)
+        await a.stop()
+        play(b, name, "newer")
+        await start(a)
+        await start(b)
+        await finds(a, *OLD, "new", "newer")
+        assert "games_hidden" not in problems(a)
+        await b.peer.withdraw(f"games/b/{name}", up_to=1)
+        await finds(a, "new", "newer")
+
+    story(tmp_path)
+
+
+@each_format
+@pytest.mark.parametrize("change", ["grown", "cleaned up", "renamed"])
+def test_lost_data_folder_doubles_no_game(tmp_path, name, change):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        path = play(b, name, *OLD)
+        await finds(a, *OLD)
+        await lose(b, keeps_files=True)
+        deleted = OLD[:20] if change == "cleaned up" else []
+        new = [f"new-{number}" for number in range(20)]
+        delete_games(path, *deleted)
+        play(b, name, *new)
+        if change == "renamed":
+            path.rename(path.with_stem("done"))
+            play(b, name, "last")
+            new.append("last")
+        await start(b)
+        await finds(a, *OLD[len(deleted) :], *new)
+        await trio.sleep(2 * INTERVAL)
+        if deleted:
+            assert f"games/b/{name}@1" in problems(a)["games_hidden"]
+
+    story(tmp_path)
+
+
+@each_format
+def test_second_path_goes_when_its_file_comes_back_under_another_name(tmp_path, name):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        await replace_player(start, b, a, name)
+        await finds(a, *OLD, "new")
+        play(b, f"restored/{name}", *OLD[:10])
+        await finds(a, *OLD[:10], "new")
+
+    story(tmp_path)
+
+
+@on(a=READER, b=PLAIN_PLAYER)
+async def test_file_that_its_user_begins_again_is_replaced(start, a, b):
+    path = play(b, "s.jsonl", *OLD)
+    await finds(a, *OLD)
+    path.unlink()
+    play(b, "s.jsonl", "new")
+    await finds(a, "new")
+    await trio.sleep(2 * INTERVAL)
+    assert "games_hidden" not in problems(a)
+
+
+@on(a=READER | {"deliver": [GAMES | {"once": True}]}, b=PLAIN_PLAYER)
+async def test_inbox_gets_no_second_path(start, a, b):
+    await replace_player(start, b, a, "s.jsonl")
+    await finds(a, "new")
+
+
+@on(a={"role": "training"}, b=PLAIN_PLAYER)
+async def test_status_names_the_games_of_a_replacement_that_no_folder_saw(start, a, b):
+    play(b, "s.db", *OLD)
+    await until_async((a.data / "replicas/games/b/s.db").exists)
+    await lose(b)
+    play(b, "s.db", "new")
+    await start(b)
+    await until_async((a.data / "replicas/games/b/s.db@1").exists)
+    await a.stop(cleanly=True)
+    a.settings["deliver"] = [GAMES]
+    await start(a)
+    await finds(a, "new")
+    await trio.sleep(2 * INTERVAL)
+    [note] = (found for found in a.peer.status()["problems"] if found["code"] == "games_hidden")
+    assert "wait games s.db --origin b --version 1" in note["remedy"]
+
+
+@on(a=READER, b=PLAIN_PLAYER)
+async def test_reader_that_loses_its_data_folder_leaves_no_dangling_second_path(start, a, b):
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    await lose(a, keeps_files=True)
+    await start(a)
+    await until_async(lambda: files(a) == ["b/s.db"])
+
+
+@on(a=READER | {"deliver": [GAMES | {"link": False}]}, b=PLAIN_PLAYER)
+async def test_copy_at_a_second_path_outlives_the_readers_data_folder(start, a, b):
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    await b.stop()
+    await lose(a, keeps_files=True)
+    await start(a)
+    await trio.sleep(20)
+    await start(b)
+    await trio.sleep(20)
+    await finds(a, *OLD, "new")
+
+
+ONE_COPY = {"copies": 1}
+
+
+@on(a=READER | ONE_COPY, b=PLAIN_PLAYER | ONE_COPY, c=READER | ONE_COPY)
+async def test_reader_that_missed_the_last_games_of_a_replaced_machine_fetches_them(start, a, b, c):
+    play(b, "s.db", *OLD)
+    await finds(c, *OLD)
+    await c.stop(cleanly=True)
+    play(b, "s.db", "last")
+    await finds(a, *OLD, "last")
+    await lose(b)
+    play(b, "s.db", "new")
+    await start(b)
+    await finds(a, *OLD, "last", "new")
+    await start(c)
+    await finds(c, *OLD, "last", "new")
+    assert "games_hidden" not in problems(c)
+
+
+@on(a=READER | ONE_COPY, b=PLAIN_PLAYER | ONE_COPY, c=READER | ONE_COPY)
+async def test_reader_that_joins_after_a_replacement_names_the_hidden_games(start, a, b, c):
+    await lose(c)
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    await start(c)
+    await finds(c, "new")
+    await until_async(lambda: "games/b/s.db@1" in problems(c).get("games_hidden", ""))
+
+
+# --- a replacement's own name -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["job/s.db", "job/s.jsonl"])
+@pytest.mark.parametrize("plays_at_once", [False, True])
+def test_replacement_receives_the_games_of_its_name_beside_its_own(tmp_path, name, plays_at_once):
+    @on(a=TRAINER, b=TRAINER)
+    async def story(start, a, b):
+        play(b, name, *OLD)
+        await finds(a, *OLD)
+        await lose(b)
+        if plays_at_once:
+            play(b, name, "new")
+        await start(b)
+        if not plays_at_once:
+            await finds(b, *OLD)
+            play(b, name, "new")
+        await finds(b, *OLD, "new")
+        await finds(a, *OLD, "new")
+        await lose(b)
+        await start(b)
+        await finds(b, *OLD, "new")
+
+    story(tmp_path)
+
+
+@pytest.mark.parametrize("mounted_as", ["s.db", "moved/s.db"])
+def test_late_mount_removes_the_delivery_of_our_own_name(tmp_path, mounted_as):
+    @on(a=TRAINER, b=TRAINER)
+    async def story(start, a, b):
+        volume = shutil.copy(play(b, "s.db", *OLD), tmp_path / "volume.db")
+        await finds(a, *OLD)
+        await lose(b)
+        await start(b)
+        await finds(b, *OLD)
+        (b.work / "games/moved").mkdir()
+        volume.rename(b.work / "games" / mounted_as)
+        await finds(b, *OLD)
+        assert files(b) == [mounted_as]
+
+    story(tmp_path)
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_trainer_that_keeps_its_files_gets_none_of_them_delivered(start, a, b):
+    play(b, "s.db", *OLD)
+    await finds(a, *OLD)
+    await lose(b, keeps_files=True)
+    play(b, "s.db", "new")
+    await start(b)
+    for _ in range(60):
+        await trio.sleep(0.5)
+        assert files(b) == ["s.db"]
+
+
+@on(a=TRAINER, b=TRAINER | {"share": [GAMES | {"match": "job/*"}]})
+async def test_replacement_receives_neither_offloaded_games_nor_those_that_it_does_not_share(start, a, b):
+    play(b, "job/kept.db", "kept")
+    await b.peer.publish("games", play(b, "by-hand.db", "by hand"))
+    await b.peer.offload("games", play(b, "job/large.db", "offloaded"), name="job/large.db", copies=1)
+    await finds(a, "kept", "by hand", "offloaded")
+    await lose(b)
+    await start(b)
+    await finds(b, "kept")
