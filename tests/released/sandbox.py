@@ -115,3 +115,12 @@ def get(
         if answer.headers.get_content_type() == "text/event-stream":
             return answer.status, answer.headers, next(line for line in answer if line[:5] == b"data:")[5:]
         return answer.status, answer.headers, answer.read()
+
+
+def configure(sandbox: Sandbox, node: str, **keys: object) -> list[str]:
+    """Enroll a node, and return the command that starts it."""
+    sandbox.run("enroll", "authority", "--node", node, "-o", f"{node}-credentials")
+    keys |= {"cluster": "t", "node": node, "data": node, "credentials": f"{node}-credentials", "copies": 1}
+    keys |= {"role": "training", "listen": f"{HOST}:0", "disk": {"min_free_bytes": 0, "floor_bytes": 0}}
+    (sandbox.root / f"{node}.yaml").write_text(json.dumps(keys))
+    return ["peer", "--config", f"{node}.yaml"]

@@ -18,7 +18,7 @@ from ringgossip.config import load_config
 from ringgossip.service.host import open_peer
 from tests.helpers.releases import ADMITTED, python_of
 from tests.helpers.waiting import TIMEOUT
-from tests.released.sandbox import HERE, HOST, Sandbox
+from tests.released.sandbox import HERE, Sandbox, configure
 
 VERSIONS = ADMITTED[1:]
 EVERY_EVENT = {
@@ -36,15 +36,6 @@ def pythons() -> dict[str, str]:
 def run(python: str, folder: Path, *arguments: str) -> Any:
     command = [python, "-B", "-E", HERE / "older_program.py", *arguments]
     return json.loads(subprocess.check_output(command, cwd=folder, timeout=TIMEOUT))
-
-
-def configure(sandbox: Sandbox, node: str, **keys: object) -> list[str]:
-    """Enroll a node, and return the command that starts it."""
-    sandbox.run("enroll", "authority", "--node", node, "-o", f"{node}-credentials")
-    keys |= {"cluster": "t", "node": node, "data": node, "credentials": f"{node}-credentials", "copies": 1}
-    keys |= {"role": "training", "listen": f"{HOST}:0", "disk": {"min_free_bytes": 0, "floor_bytes": 0}}
-    (sandbox.root / f"{node}.yaml").write_text(json.dumps(keys))
-    return ["peer", "--config", f"{node}.yaml"]
 
 
 def write_orders(sandbox: Sandbox, seed: str) -> None:

@@ -10,13 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_older_libraries import configure
 
 import ringgossip
 from tests.helpers.releases import python_of
 from tests.helpers.waiting import TIMEOUT, until
 from tests.released.contents import play, save
-from tests.released.sandbox import HERE, Sandbox
+from tests.released.sandbox import HERE, Sandbox, configure
 
 pytestmark = pytest.mark.slow
 
