@@ -1,4 +1,4 @@
-"""Every view of real peers shows the same problems and the same verdict, also beside 0.3.0."""
+"""Every view of real peers shows the same problems and the same verdict, also beside the last release."""
 
 import json
 import urllib.request

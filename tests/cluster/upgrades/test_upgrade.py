@@ -37,6 +37,10 @@ def bodies(database: Path) -> list[bytes]:
         return [body for (body,) in games.execute("SELECT body FROM games")]
 
 
+def uncopied_after_drain(node: Node) -> set[str]:
+    return {short["artifact"] for short in node.client.drain(TIMEOUT).below if not short["copies"]}
+
+
 @pytest.mark.parametrize("version", ADMITTED)
 def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     cluster: Cluster, tmp_path: Path, version: str
@@ -72,10 +76,9 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     # Only two peers know this kind; the old release is sent nothing about it.
     assert new.client.publish("replays", tmp_path / "old.pth", copies=1, timeout=60).holders == ("old",)
     assert new.client.status()["kinds"]["unknown_at"] == {"replays": ["other"]}
-    # Only the old release stays, and it cannot take the new kind.
-    for node in (old, new):
-        alone = {short["artifact"] for short in node.client.drain(TIMEOUT).below if not short["copies"]}
-    assert alone == {"replays/new/old.pth"}
+    assert uncopied_after_drain(old) == set()
+    # Now only the old release stays, and it cannot take the new kind.
+    assert uncopied_after_drain(new) == {"replays/new/old.pth"}
     assert not other.client.drain(TIMEOUT).complete  # The two others are leaving.
     assert other.counter("protocol_errors") == 0
 
