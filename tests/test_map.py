@@ -1,4 +1,4 @@
-"""The code map (`ringgossip/README.md`) lists every package, and only paths that exist."""
+"""The map (`ringgossip/README.md`) lists every package. It and `CONTRIBUTING.md` name only real paths."""
 
 import ast
 import re
@@ -40,9 +40,10 @@ def missing_rooms(text: str, package: Path) -> list[str]:
     return sorted(rooms(package) - named)
 
 
-def test_every_path_on_the_map_exists() -> None:
-    text = MAP.read_text(encoding="utf-8")
-    assert len(paths_of(text)) > 100
+@pytest.mark.parametrize(("page", "min_paths"), [("README.md", 100), ("CONTRIBUTING.md", 50)])
+def test_every_path_on_the_page_exists(page: str, min_paths: int) -> None:
+    text = (PACKAGE / page).read_text(encoding="utf-8")
+    assert len(paths_of(text)) > min_paths
     # node.yaml is the user's file, not part of the repository.
     assert [path for path in wrong_paths(text) if path != "node.yaml"] == []
 
