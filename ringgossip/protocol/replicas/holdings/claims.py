@@ -5,8 +5,8 @@ is a *cause*: a reason to remove it. A removal goes ahead only if `OVERRIDES` le
 claim on the copy. No row lets `Cause.EXPIRED` override `Claim.PINNED`, so this model stays. Likewise, a new
 claim blocks every removal until a row names it, and a new cause removes nothing that is claimed.
 
-`removal/guard.py` finds the claims on a copy. It also checks that the cause is true: that the artifact has expired,
-or that enough other nodes have *pledged* their copies, which is a promise to keep them for ten minutes.
+`removal/guard.py` finds the claims on a copy. It also checks that the cause is true: that the artifact has
+expired, or that enough other nodes have *pledged* their copies: promised to keep them for ten minutes.
 
 An artifact is *listed* until it *ends*: it expires, is withdrawn, or its author is retired. *Games* are the
 rows of a database, or the lines of a JSON Lines file.
@@ -134,8 +134,8 @@ OVERRIDES: Final = (
         | Claim.EARLIER_ARRIVING,
         "The disk is full, and the user wants ended data gone now, even its last copy.",
     ),
-    # --- Other nodes keep the data. `required_copies.py` says how many must pledge it. `KEEP` is an eviction by the
-    # `keep:` limits. A copy held only for others is removed if it is `SURPLUS`, or the disk has `NO_ROOM`.
+    # --- Other nodes keep the data. `required_copies.py` says how many must pledge it. `KEEP` is an eviction
+    # by the `keep:` limits. A copy held only for others goes if it is `SURPLUS`, or the disk has `NO_ROOM`.
     Row(
         (Cause.KEEP, Cause.SURPLUS, Cause.NO_ROOM),
         _KEPT_VERSION | Claim.OFFLOADED,
@@ -225,7 +225,9 @@ def blocking(claims: Claim, cause: Cause) -> Claim:
 
 def public_name(claim: Claim) -> str:
     """Return the released word for one claim, as `explain --json` prints it."""
-    return "history" if claim is Claim.LAST_VERSIONS else str(claim.name).lower()
+    if claim is Claim.LAST_VERSIONS:
+        return "history"
+    return str(claim.name).lower()
 
 
 def claims_text(claims: Claim) -> str:
@@ -233,7 +235,7 @@ def claims_text(claims: Claim) -> str:
     return "; ".join(TEXTS[claim] for claim in claims)
 
 
-def _by_cause(rows: tuple[Row, ...]) -> dict[Cause, Claim]:
+def _overridden_by_cause(rows: tuple[Row, ...]) -> dict[Cause, Claim]:
     """Return, for each cause, the union of the claims that the rows let it override."""
     overridden = dict.fromkeys(Cause, Claim.NONE)
     for row in rows:
@@ -242,4 +244,4 @@ def _by_cause(rows: tuple[Row, ...]) -> dict[Cause, Claim]:
     return overridden
 
 
-_OVERRIDDEN: Final = _by_cause(OVERRIDES)
+_OVERRIDDEN: Final = _overridden_by_cause(OVERRIDES)

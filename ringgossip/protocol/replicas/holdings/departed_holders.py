@@ -1,8 +1,9 @@
 """Forget the holdings of members that are gone, once nothing waits for them.
 
 Hundreds of rented machines pass through a cluster, and each has announced its copies. Those matter while
-repair waits for the member (`redundancy/absent_holders.py`). They also matter for as long as the only trainer is away, because
-`status` measures its lag by them. A member that returns later lists its copies again, as after our restart.
+repair waits for the member (`redundancy/absent_holders.py`). They also matter for as long as the only
+trainer is away, because `status` measures its lag by them. A member that returns later lists its copies
+again, as after our restart.
 """
 
 from typing import Final
@@ -13,10 +14,15 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.policy.wanting import wants_some
-from ringgossip.protocol.timers import Deadlines
+from ringgossip.protocol.timers import Deadlines, Name
 
 _MARGIN: Final = 60.0  # seconds for the rescan that follows the wait, which reads those holdings
-_BATCH: Final = 2000
+_ENTRIES_PER_WAKE: Final = 2000
+
+
+def _deadline_name(peer: PeerId) -> Name:
+    """Return the key of a member's deadline. Each has only one, so the label is empty."""
+    return ("", peer)
 
 
 class DepartedHolders:
@@ -32,42 +38,57 @@ class DepartedHolders:
     def member_down(self, peer: PeerId, now: float) -> None:
         """Begin the wait for a member that left or was declared dead."""
         self._gone_at[peer] = now
-        self._deadlines.set(("", peer), now + self._wait())
+        self._deadlines.set(_deadline_name(peer), now + self._wait_seconds())
 
     def member_up(self, peer: PeerId) -> None:
         """Keep what we still know of a member. Its next digest shows whether anything is missing."""
         self._gone_at.pop(peer, None)
         self._remaining.pop(peer, None)
-        self._deadlines.cancel(("", peer))
+        self._deadlines.cancel(_deadline_name(peer))
 
-    def _wait(self) -> float:
-        return max(self._rules.settings.repair_after_seconds, self._context.settings.replicas.grace) + _MARGIN
+    def _wait_seconds(self) -> float:
+        """Return how long we keep the holdings of a member that is gone."""
+        repair_wait = max(self._rules.settings.repair_after_seconds, self._context.settings.replicas.grace)
+        return repair_wait + _MARGIN
 
-    def _is_missed(self, peer: PeerId) -> bool:
-        """Return whether a lasting member wants a kind that no living one wants."""
+    def _is_only_consumer(self, peer: PeerId) -> bool:
+        """Return whether a gone member is expected back, and wants a kind that no living one wants."""
         member = self._rules.candidate(peer)
         if member is None or member.ephemeral or self._context.catalog.retired(member.name):
             return False
-        living = list(filter(None, map(self._rules.candidate, self._context.membership.alive())))
-        wanted = (kind for kind in KINDS if wants_some(member, kind))
-        return any(not any(wants_some(other, kind) for other in living) for kind in wanted)
+        candidates = map(self._rules.candidate, self._context.membership.alive())
+        living = [candidate for candidate in candidates if candidate is not None]
+        for kind in KINDS:
+            if wants_some(member, kind) and not any(wants_some(other, kind) for other in living):
+                return True
+        return False
 
     def wake(self, now: float) -> Out:
-        """Forget one batch of one member's entries."""
-        if (name := self._deadlines.pop_due(now)) is None:
+        """Handle one member whose wait is over: wait again, or forget a batch of its entries."""
+        deadline = self._deadlines.pop_due(now)
+        if deadline is None:
             return []
-        peer, replica_map = PeerId(bytes(name[1])), self._context.replica_map
-        is_awaited = now < self._gone_at[peer] + self._wait()  # A reload may have prolonged the wait.
-        if is_awaited or self._context.dialing.linked(peer) or self._is_missed(peer):
-            self._deadlines.set(name, now + self._wait())
-            return []
+        _, peer_bytes = deadline
+        peer = PeerId(bytes(peer_bytes))
+        is_awaited = now < self._gone_at[peer] + self._wait_seconds()  # A reload may have prolonged the wait.
+        if is_awaited or self._context.dialing.linked(peer) or self._is_only_consumer(peer):
+            self._deadlines.set(deadline, now + self._wait_seconds())
+        else:
+            self._forget_batch(peer, now)
+        return []
+
+    def _forget_batch(self, peer: PeerId, now: float) -> None:
+        """Remove some of a member's entries from the replica map, and schedule the rest."""
+        replica_map = self._context.replica_map
         if not self._remaining.get(peer):
             self._remaining[peer] = Worklist(replica_map.held_by(peer))
-        if replica_map.forget(peer, self._remaining[peer].take(_BATCH)):
-            del self._remaining[peer], self._gone_at[peer]
+        batch = self._remaining[peer].take(_ENTRIES_PER_WAKE)
+        is_all_forgotten = replica_map.forget(peer, batch)
+        if is_all_forgotten:
+            del self._remaining[peer]
+            del self._gone_at[peer]
         else:
-            self._deadlines.set(name, now + self._context.settings.replicas.scan_pause)
-        return []
+            self._deadlines.set(_deadline_name(peer), now + self._context.settings.replicas.scan_pause)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

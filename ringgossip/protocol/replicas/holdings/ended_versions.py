@@ -65,24 +65,29 @@ class EndedVersions:
         newest = self._catalog.get(record.key)
         if newest is None:
             return ""
-        if unlisted := self._catalog.unlisted(newest):
+        unlisted = self._catalog.unlisted(newest)
+        if unlisted:
             return unlisted
         if newest is record or not self._versions.is_predecessor(record):
             return ""
         is_finished_file = not KINDS[record.kind].live
         if is_finished_file and not record.life.offloaded:
             return SUPERSEDED
-        return Unlisted.WITHDRAWN if record.sequence <= newest.life.since else ""
+        if record.sequence <= newest.life.since:
+            return Unlisted.WITHDRAWN
+        return ""
 
     def is_given_up(self, record: Record) -> bool:
         """Return whether a version has ended in a way that shows that its data is no longer wanted.
 
         A withdrawal or an expiry shows that. A newer model does not, nor does the retirement of the author's
-        machine. `removal/guard.py` lets such a copy be evicted even if no other node has one, unless it is offloaded.
+        machine. `removal/guard.py` lets such a copy be evicted even if no other node has one, unless it is
+        offloaded.
         """
         newest = self._catalog.get(record.key)
-        is_withdrawn = newest is not None and newest.withdrawn
-        return is_withdrawn or self.ended(record) not in (Unlisted.NO, Unlisted.RETIRED, SUPERSEDED)
+        if newest is not None and newest.withdrawn:
+            return True
+        return self.ended(record) not in (Unlisted.NO, Unlisted.RETIRED, SUPERSEDED)
 
     def is_surely_expired(self, record: Record) -> bool:
         """Return whether a copy has expired, and no newer version was published while this peer was down.
@@ -102,7 +107,7 @@ class EndedVersions:
 
         A file is recreated every hour under one name, with a lifetime of a day. The name never expires,
         because each version restarts the lifetime. So each earlier file expires separately. A JSON Lines
-        version ages from its own publication. Otherwise all versions of one file (an *epoch*) age together,
+        version ages from its own publication. Otherwise all versions of one file age together,
         from the publication of the last of them that we hold.
 
         An outlived version may be removed although its name is listed (`Cause.OUTLIVED`). This node neither
@@ -111,28 +116,33 @@ class EndedVersions:
         newest = self._catalog.get(record.key)
         if newest is None or not newest.expires_at or not self._caught_up():
             return False
-        last = record
-        if not record.is_jsonl:
-            # `is_separate`: the two versions are different files that had this name, not states of one file.
-            is_earlier_file = descent(record, newest).is_separate
-            # `outlasts_expiry`: the file was offloaded to be kept for good, so a later file's lifetime does
-            # not apply to it.
-            if not is_earlier_file or outlasts_expiry(record, newest):
-                return False
-            epoch = (
-                held for held in self._versions.held(record.key) if not descent(record, held).is_separate
-            )
-            last = max([record, *epoch], key=lambda held: held.sequence)
-        ends_at = newest.life._replace(published_at=last.life.published_at).expires_at
+        if record.is_jsonl:
+            return self._is_older_than_lifetime(record, newest)
+        if not descent(record, newest).is_separate:
+            return False  # It is an earlier state of the present file.
+        if outlasts_expiry(record, newest):
+            return False  # It was offloaded to be kept for good, so a later file's lifetime does not apply.
+        return self._is_older_than_lifetime(self._last_of_same_file(record), newest)
+
+    def _last_of_same_file(self, record: Record) -> Record:
+        """Return the latest among `record` and the versions held that are states of the same file."""
+        same_file = [
+            held for held in self._versions.held(record.key) if not descent(record, held).is_separate
+        ]
+        return max([record, *same_file], key=lambda held: held.sequence)
+
+    def _is_older_than_lifetime(self, record: Record, newest: Record) -> bool:
+        """Return whether the lifetime that `newest` states has passed since `record` was published."""
+        expires_at = newest.life._replace(published_at=record.life.published_at).expires_at
         # 0 means never. `expired_until` is the present time, as far as other members confirm our clock.
-        return 0 < ends_at <= self._catalog.expired_until
+        return 0 < expires_at <= self._catalog.expired_until
 
     def outlasts_its_name(self, record: Record) -> bool:
         """Return whether a version was offloaded, and a later file of its name has expired or was renamed.
 
         `ended` reports such a version as ended, with its name. But the cluster may have the only copies of
-        it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies only to a version
-        that is pinned, or has neither a lifetime nor a series of its own (`outlasts_expiry`).
+        it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies only to a
+        version that is pinned, or has neither a lifetime nor a series of its own (`outlasts_expiry`).
         """
         newest = self._catalog.get(record.key)
         if newest is None or not outlasts_expiry(record, newest):
@@ -148,11 +158,15 @@ class EndedVersions:
         the extract or its source is pinned here, and for a record that is no extract.
         """
         source = extracted_from(extract)
-        newest = None if source is None else self._catalog.get(source.key)
-        if source is None or newest is None:
+        if source is None:
             return Unlisted.NO
-        if any(map(self._flags.is_pinned, (extract.key, source.key))):
+        newest = self._catalog.get(source.key)
+        if newest is None:
+            return Unlisted.NO
+        if self._flags.is_pinned(extract.key) or self._flags.is_pinned(source.key):
             return Unlisted.NO
         if source.sequence <= newest.life.since:
             return Unlisted.WITHDRAWN
-        return Unlisted.NO if self._catalog.is_renamed(newest) else self._catalog.unlisted(newest)
+        if self._catalog.is_renamed(newest):
+            return Unlisted.NO
+        return self._catalog.unlisted(newest)

@@ -20,7 +20,7 @@ This file finds the claims that follow from the order of the versions, and from 
 """
 
 from collections import Counter
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 
 from ringgossip._base.bit_set import BitSet
 from ringgossip.content.descent import descent, is_overtaken
@@ -32,8 +32,12 @@ from ringgossip.protocol.core import NEVER, Cause, Finalise
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking
 
 MAX_SUPERSEDED = 2  # versions of one artifact that stay only because peers are downloading them
-LEASE = 600.0
-_RECHECK = 5.0
+LEASE = 600.0  # seconds for which an older version stays after a request for it
+_RECHECK_INTERVAL = 5.0  # seconds until we try again to drop a version that the guard has kept
+
+
+def _newest_first(records: Iterable[Record]) -> list[Record]:
+    return sorted(records, key=lambda record: record.sequence, reverse=True)
 
 
 class Inventory:
@@ -42,7 +46,7 @@ class Inventory:
     def __init__(self, *, on_change: Callable[[Record, bool], None] = lambda record, is_held: None) -> None:
         """`on_change` is called with a version and whether it is now held, whenever that changes."""
         self._on_change = on_change
-        self._complete: dict[bytes, list[Record]] = {}
+        self._complete: dict[bytes, list[Record]] = {}  # root -> the versions held with that content
         self._series: dict[int, dict[Record, None]] = {}
         self.by_origin: dict[str, dict[Record, None]] = {}  # every version held; do not change it
         self._databases: dict[Record, None] = {}
@@ -59,38 +63,46 @@ class Inventory:
 
     def add(self, record: Record) -> None:
         """Add a verified, complete copy of this version."""
-        records = self._complete.setdefault(record.root, [])
-        if record not in records:
-            records.append(record)
+        same_content = self._complete.setdefault(record.root, [])
+        if record not in same_content:
+            same_content.append(record)
             self.additions += 1
-            if record.kind == "games" and not record.is_jsonl:
-                self._databases[record] = None
-            self.by_origin.setdefault(record.origin, {})[record] = None
-            self._bytes[record.kind] += record.size
-            self._bytes_by_origin.setdefault(record.origin, Counter())[record.kind] += record.size
-            if record.series:
-                self._series.setdefault(record.series, {})[record] = None
+            self._add_to_indexes(record)
             self._on_change(record, True)
         self.partial.pop(record.root, None)
 
     def remove(self, record: Record) -> None:
         """Remove this version."""
-        records = self._complete.get(record.root)
-        if records and record in records:
-            records.remove(record)
-            self._databases.pop(record, None)
-            del self.by_origin[record.origin][record]
-            self._bytes_by_origin[record.origin][record.kind] -= record.size
-            if not self.by_origin[record.origin]:
-                del self.by_origin[record.origin], self._bytes_by_origin[record.origin]
-            self._bytes[record.kind] -= record.size
-            if record.series:
-                del self._series[record.series][record]
-                if not self._series[record.series]:
-                    del self._series[record.series]
-            self._on_change(record, False)
-            if not records:
-                del self._complete[record.root]
+        same_content = self._complete.get(record.root)
+        if same_content is None or record not in same_content:
+            return
+        same_content.remove(record)
+        self._remove_from_indexes(record)
+        self._on_change(record, False)
+        if not same_content:
+            del self._complete[record.root]
+
+    def _add_to_indexes(self, record: Record) -> None:
+        if record.kind == "games" and not record.is_jsonl:
+            self._databases[record] = None
+        self.by_origin.setdefault(record.origin, {})[record] = None
+        self._bytes[record.kind] += record.size
+        self._bytes_by_origin.setdefault(record.origin, Counter())[record.kind] += record.size
+        if record.series:
+            self._series.setdefault(record.series, {})[record] = None
+
+    def _remove_from_indexes(self, record: Record) -> None:
+        self._databases.pop(record, None)
+        del self.by_origin[record.origin][record]
+        self._bytes[record.kind] -= record.size
+        self._bytes_by_origin[record.origin][record.kind] -= record.size
+        if not self.by_origin[record.origin]:
+            del self.by_origin[record.origin]
+            del self._bytes_by_origin[record.origin]
+        if record.series:
+            del self._series[record.series][record]
+            if not self._series[record.series]:
+                del self._series[record.series]
 
     def holds(self, record: Record) -> bool:
         """Return whether this exact version is complete here."""
@@ -126,7 +138,7 @@ class Inventory:
 
     def bytes_by_kind(self) -> Counter[str]:
         """Return the total size of the versions held."""
-        return +self._bytes
+        return +self._bytes  # Unary plus copies a `Counter` without its zeros.
 
     def bytes_of(self, origin: str) -> Counter[str]:
         """Like `bytes_by_kind`, for one author."""
@@ -155,13 +167,13 @@ class Versions:
         """
         self._inventory = inventory
         self._store = store
-        self._is_pulled = is_pulled
+        self._is_root_pulled = is_pulled
         self._visible: dict[ArtifactKey, Record] = {}
         # The other versions held, each with `PREDECESSOR`, `ONLY_ONE_LEFT` or no claim.
         self._older: dict[ArtifactKey, dict[Record, Claim]] = {}
-        self._positions: dict[ArtifactKey, dict[Record, Claim]] = {}  # the cache of `_by_position`
+        self._position_cache: dict[ArtifactKey, dict[Record, Claim]] = {}  # see `_position_claims`
         self._predecessor_count = 0
-        self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
+        self._to_check: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
         self._requested: set[Record] = set()  # leased for a program, and not only for replication
         self._to_keep: dict[ArtifactKey, Record] = {}  # see `keep_when_superseded`
@@ -188,36 +200,45 @@ class Versions:
         return list(self._visible.values())
 
     def claims(self, key: ArtifactKey) -> dict[Record, Claim]:
-        """Return every version of an artifact that is held, the newest first, each with `claims_on`."""
-        return {record: claims | self._lease_on(record) for record, claims in self._by_position(key).items()}
+        """Return every version of an artifact that is held, the visible one first, each with `claims_on`."""
+        return {
+            record: claims | self._lease_claim(record)
+            for record, claims in self._position_claims(key).items()
+        }
 
     def claims_on(self, record: Record) -> Claim:
         """Return the claims from a version's position and its lease. `Guard.claims` adds all others."""
-        return self._by_position(record.key).get(record, Claim.NONE) | self._lease_on(record)
+        return self._position_claims(record.key).get(record, Claim.NONE) | self._lease_claim(record)
 
-    def _lease_on(self, record: Record) -> Claim:
+    def _lease_claim(self, record: Record) -> Claim:
+        """Return `LEASED` if a lease protects this version, and else no claim."""
+        if record not in self._leases:
+            return Claim.NONE
         # A program's lease always counts. Replication's only protects a version until it is a predecessor.
-        is_needed = record in self._leases and (record in self._requested or not self.is_predecessor(record))
-        return Claim.LEASED if is_needed else Claim.NONE
+        if record in self._requested or not self.is_predecessor(record):
+            return Claim.LEASED
+        return Claim.NONE
 
-    def _by_position(self, key: ArtifactKey) -> dict[Record, Claim]:
+    def _position_claims(self, key: ArtifactKey) -> dict[Record, Claim]:
         """Return every held version of an artifact, with the claims that its position gives it.
 
         The result is cached until the artifact's versions change; do not modify it.
         """
-        if key in self._positions:
-            return self._positions[key]
+        if key in self._position_cache:
+            return self._position_cache[key]
+        claims: dict[Record, Claim] = {}
         visible = self._visible.get(key)
-        found = {} if visible is None else {visible: Claim.NEWEST}
+        if visible is not None:
+            claims[visible] = Claim.NEWEST
         if key not in self._older:
-            return found
-        found |= self._older[key]
+            return claims
+        claims |= self._older[key]
         for record in (*self._last_versions(key), *self._latest_predecessors(key)):
-            found[record] |= Claim.LAST_VERSIONS
+            claims[record] |= Claim.LAST_VERSIONS
         for record in self._previous(key):
-            found[record] |= Claim.UNDO
-        self._positions[key] = found
-        return found
+            claims[record] |= Claim.UNDO
+        self._position_cache[key] = claims
+        return claims
 
     def is_predecessor(self, record: Record) -> bool:
         """Return whether a version is kept because its successor may lack some of its data."""
@@ -236,6 +257,7 @@ class Versions:
         return [held for held, claim in self._older.get(key, {}).items() if claim is Claim.PREDECESSOR]
 
     def _superseded(self, key: ArtifactKey) -> list[Record]:
+        """Return the older versions of an artifact that are not predecessors."""
         return [held for held, claim in self._older.get(key, {}).items() if claim is not Claim.PREDECESSOR]
 
     def keep_when_superseded(self, record: Record) -> None:
@@ -285,7 +307,11 @@ class Versions:
 
     def finalising(self, record: Record) -> Finalise:
         """Return the effect that makes a complete download visible, or stores it as a predecessor."""
-        return Finalise(record, self.keeps_visible(record), self._is_late_predecessor(record))
+        return Finalise(
+            record,
+            keep_predecessor=self.keeps_visible(record),
+            as_predecessor=self._is_late_predecessor(record),
+        )
 
     def _is_late_predecessor(self, record: Record) -> bool:
         """Return whether a version arrives after a newer one, and must still be kept as a predecessor.
@@ -296,13 +322,14 @@ class Versions:
 
         The newer version may be a predecessor itself, if the visible version has been evicted.
         """
-        newest = self._visible.get(record.key) or max(
-            self.predecessors_of(record.key), key=lambda held: held.sequence, default=None
-        )
+        newest = self._visible.get(record.key)
+        if newest is None:
+            newest = max(self.predecessors_of(record.key), key=lambda held: held.sequence, default=None)
         if newest is None or newest.sequence <= record.sequence:
             return False
-        is_earlier_file = descent(record, newest).is_separate and record not in self._leases
-        return is_earlier_file or is_overtaken(record, newest) or record in self._inventory.as_predecessors
+        if descent(record, newest).is_separate and record not in self._leases:
+            return True
+        return is_overtaken(record, newest) or record in self._inventory.as_predecessors
 
     def retain(self, record: Record) -> None:
         """Keep a version until `release`, even if it is superseded."""
@@ -310,18 +337,23 @@ class Versions:
 
     def release(self, record: Record) -> None:
         """Undo `retain`."""
-        if (jobs := self._inventory.retained.pop(record, 0)) > 1:
+        jobs = self._inventory.retained.pop(record, 0)
+        if jobs > 1:
             self._inventory.retained[record] = jobs - 1
 
     def kept(self) -> list[Record]:
         """Return all predecessors, and the versions that `versions: N` keeps and that are not leased."""
-        history = (record for key in self._older for record in self._last_versions(key))
-        return [*self.predecessors(), *(record for record in history if record not in self._leases)]
+        kept = self.predecessors()
+        for key in self._older:
+            kept += [record for record in self._last_versions(key) if record not in self._leases]
+        return kept
 
     def held(self, key: ArtifactKey) -> list[Record]:
         """Return an artifact's claimed or leased versions, not those that only a peer's download keeps."""
         return [
-            record for record, claims in self._by_position(key).items() if claims or record in self._leases
+            record
+            for record, claims in self._position_claims(key).items()
+            if claims or record in self._leases
         ]
 
     def _last_versions(self, key: ArtifactKey) -> list[Record]:
@@ -333,19 +365,22 @@ class Versions:
         if visible is None or visible.life.versions <= 1:
             return []
         life = visible.life
-        distinct = {publication_of(visible): visible}
-        for record in sorted(self._superseded(key), key=lambda record: -record.sequence):
-            if record.store != self._store and record.sequence > life.since:
-                # Pinning a version, for example, signs it again with a new sequence. The two count as one.
-                distinct.setdefault(publication_of(record), record)
-        return list(distinct.values())[1 : life.versions]
+        # Pinning a version, for example, signs it again with a new sequence. The two are one publication.
+        by_publication = {publication_of(visible): visible}
+        for record in _newest_first(self._superseded(key)):
+            has_ended = record.sequence <= life.since
+            if not has_ended and not self.is_ours(record):
+                by_publication.setdefault(publication_of(record), record)
+        last_versions = list(by_publication.values())[: life.versions]
+        return last_versions[1:]  # The first is the visible version.
 
     def _latest_predecessors(self, key: ArtifactKey) -> list[Record]:
         """Return the predecessors that `life.versions` keeps, even if later versions have all their data."""
-        if (visible := self._visible.get(key)) is None:
+        visible = self._visible.get(key)
+        if visible is None:
             return []
-        kept = sorted([*self.predecessors_of(key), visible], key=lambda record: -record.sequence)
-        return [record for record in kept[: visible.life.versions] if record is not visible]
+        latest = _newest_first([*self.predecessors_of(key), visible])[: visible.life.versions]
+        return [record for record in latest if record is not visible]
 
     def previous_versions(self) -> list[Record]:
         """Return the versions that have the claim `UNDO`."""
@@ -353,8 +388,10 @@ class Versions:
 
     def from_earlier_runs(self) -> list[Record]:
         """Return those of `previous_versions` that stay only because their author has restarted."""
-        others = {record for key in self._older for record in self._previous(key, with_runs=False)}
-        return [record for record in self.previous_versions() if record not in others]
+        kept_anyway: set[Record] = set()
+        for key in self._older:
+            kept_anyway.update(self._previous(key, with_runs=False))
+        return [record for record in self.previous_versions() if record not in kept_anyway]
 
     def _previous(self, key: ArtifactKey, *, with_runs: bool = True) -> list[Record]:
         """Return the superseded versions that stay so that `rollback` can undo a bad save.
@@ -369,16 +406,20 @@ class Versions:
         visible = self._visible.get(key)
         if visible is None or not visible.life.undoable:
             return []
-        received = (record for record in self._superseded(key) if not self.is_ours(record))
-        valid = (record for record in received if record.sequence > visible.life.since)
-        different = [record for record in valid if content_id(record) != content_id(visible)]
-        different.sort(key=lambda record: -record.sequence)
-        abandoned = [record for record in different if record.sequence <= visible.life.went_back_from]
-        before_restarts = ends_of_runs([visible, *different]) if with_runs else []
-        previous = dict.fromkeys(different[:1] + abandoned[:1] + before_restarts)
+        candidates = _newest_first(held for held in self._superseded(key) if self._can_undo_to(held, visible))
+        before_going_back = [held for held in candidates if held.sequence <= visible.life.went_back_from]
+        previous = candidates[:1] + before_going_back[:1]
+        if with_runs:
+            previous += ends_of_runs([visible, *candidates])
         # `versions: N` usually keeps these already. It may not if the author's machine was replaced, and has
         # published the same content again.
-        return [record for record in previous if record not in self._last_versions(key)]
+        return [record for record in dict.fromkeys(previous) if record not in self._last_versions(key)]
+
+    def _can_undo_to(self, older: Record, visible: Record) -> bool:
+        """Return whether `older` is a replica that has not ended, with other content than `visible`."""
+        if self.is_ours(older) or older.sequence <= visible.life.since:
+            return False
+        return content_id(older) != content_id(visible)
 
     def lease(self, record: Record, now: float, *, is_requested: bool = True) -> None:
         """Keep an older version for `LEASE` seconds, also if it has yet to arrive.
@@ -386,9 +427,9 @@ class Versions:
         `is_requested` is False if replication wants the version, and no program. Such a lease is no longer a
         claim once the version is a predecessor.
         """
-        if record.store == self._store and self._inventory.holds(record) and record not in self._leases:
+        if self.is_ours(record) and self._inventory.holds(record) and record not in self._leases:
             return  # Our own older version cannot be kept: the user's file has been overwritten since.
-        self._leases.pop(record, None)
+        self._leases.pop(record, None)  # A renewed lease moves to the end, which keeps them sorted by expiry.
         self._leases[record] = now + LEASE
         if is_requested:
             self._requested.add(record)
@@ -412,13 +453,14 @@ class Versions:
         """
         if record in self._inventory.retained:
             return True
-        if not self._is_pulled(record.root):
+        if not self._is_root_pulled(record.root):
             return False
         if self.claims_on(record):
             return True
         # Slow peers could each hold another version of a 50 GB database, and so fill our disk.
         unclaimed = [held for held, claims in self.claims(record.key).items() if not claims]
-        return record in [held for held in unclaimed if self._is_pulled(held.root)][-MAX_SUPERSEDED:]
+        only_pulled = [held for held in unclaimed if self._is_root_pulled(held.root)]
+        return record in only_pulled[-MAX_SUPERSEDED:]
 
     def awaits_earlier(self, record: Record) -> bool:
         """Return whether this version must stay for a predecessor that is still being downloaded.
@@ -437,18 +479,24 @@ class Versions:
 
         An entry names a version in messages: 32 bytes of key hash, 8 of sequence, and 32 of root.
         """
-        for record in self._inventory.with_content(entry[40:]):
-            if (record.key.hash, record.sequence) == (entry[:32], int.from_bytes(entry[32:40], "big")):
-                is_superseded = self._older.get(record.key, {}).get(record) not in (None, Claim.PREDECESSOR)
-                return None if is_superseded and record not in self._last_versions(record.key) else record
+        key_hash = entry[:32]
+        sequence = int.from_bytes(entry[32:40], "big")
+        root = entry[40:]
+        for record in self._inventory.with_content(root):
+            if record.key.hash != key_hash or record.sequence != sequence:
+                continue
+            is_superseded = record in self._older.get(record.key, {}) and not self.is_predecessor(record)
+            if is_superseded and record not in self._last_versions(record.key):
+                return None
+            return record
         return None
 
     def keeps_visible(self, record: Record) -> bool:
         """Return whether the visible version stays as a predecessor when this one supersedes it."""
-        before = self._visible.get(record.key)
-        if before is None or before == record or before.sequence > record.sequence:
+        visible = self._visible.get(record.key)
+        if visible is None or visible == record or visible.sequence > record.sequence:
             return False
-        return self.is_to_keep(before) or descent(before, record).may_lack_data
+        return self.is_to_keep(visible) or descent(visible, record).may_lack_data
 
     def replaced_by(self, record: Record) -> list[Record]:
         """Return the versions whose space is freed when `record` arrives, for the accounting of quotas.
@@ -458,10 +506,12 @@ class Versions:
         """
         if self._inventory.holds_content(record):
             return [record]
-        before = self._visible.get(record.key)
-        if before is None or before.sequence > record.sequence or self.keeps_visible(record):
+        visible = self._visible.get(record.key)
+        if visible is None or visible.sequence > record.sequence or self.keeps_visible(record):
             return []
-        return [before, *self._last_versions(record.key)][max(0, record.life.versions - 1) :]
+        newest_first = [visible, *self._last_versions(record.key)]
+        kept_count = max(0, record.life.versions - 1)  # `record` itself is one of the last N versions.
+        return newest_first[kept_count:]
 
     def became_visible(self, record: Record, keep: bool, now: float) -> Record | None:
         """Handle a newly completed version: the previous one is superseded, or kept if `keep`.
@@ -469,49 +519,63 @@ class Versions:
         Returns the record that it overwrote, if any: of two records with the same sequence (their origin
         equivocated) only one is kept, under the same path.
         """
-        before = self._visible.get(record.key)
+        old_visible = self._visible.get(record.key)
         self._inventory.add(record)
-        if before == record:
+        if old_visible == record:
             return None
-        is_late = self._is_late_predecessor(record)
-        if is_late or (before is not None and before.sequence > record.sequence):
+        if self._is_late_predecessor(record):
+            self._add_older(record, is_predecessor=True, now=now)
+            return None
+        if old_visible is not None and old_visible.sequence > record.sequence:
             # It was fetched on request, or finished after a newer one: it is already superseded.
-            self._add_older(record, is_late, now)
+            self._add_older(record, is_predecessor=False, now=now)
             return None
-        self._visible[record.key] = record
-        self._remove_older(record)
-        if before is not None and self.is_to_keep(before):
-            del self._to_keep[record.key]
-        if record in self._inventory.as_predecessors:
-            self.keep_when_superseded(record)
-        if before is None:
-            self._mark(record.key, Claim.NONE, now)  # The older versions lose the claim `ONLY_ONE_LEFT`.
+
+        self._make_visible(record, old_visible)
+        if old_visible is None:
+            self._set_superseded_claim(record.key, Claim.NONE, now)  # They lose the claim `ONLY_ONE_LEFT`.
             return None
-        if before.sequence == record.sequence:
-            self._inventory.remove(before)
-            return before
-        self._add_older(before, keep, now)
+        if old_visible.sequence == record.sequence:
+            self._inventory.remove(old_visible)
+            return old_visible
+        self._add_older(old_visible, is_predecessor=keep, now=now)
         if keep and self._superseded(record.key):
             self._schedule_check(record.key, now)  # The new version may keep a shorter history.
         return None
 
-    def _add_older(self, record: Record, is_predecessor: bool, now: float) -> None:
+    def _make_visible(self, record: Record, old_visible: Record | None) -> None:
+        """Put `record` in the place of `old_visible`, and note if it must become a predecessor in turn."""
+        self._visible[record.key] = record
         self._remove_older(record)
-        self._older.setdefault(record.key, {})[record] = Claim.PREDECESSOR if is_predecessor else Claim.NONE
-        self._predecessor_count += is_predecessor
-        if not is_predecessor:
+        if old_visible is not None and self.is_to_keep(old_visible):
+            del self._to_keep[record.key]
+        if record in self._inventory.as_predecessors:
+            self.keep_when_superseded(record)
+
+    def _add_older(self, record: Record, is_predecessor: bool, now: float) -> None:
+        """Enter a version as a predecessor, or as a superseded one that `drop_superseded` will examine."""
+        self._remove_older(record)
+        older = self._older.setdefault(record.key, {})
+        if is_predecessor:
+            older[record] = Claim.PREDECESSOR
+            self._predecessor_count += 1
+        else:
+            older[record] = Claim.NONE
             self._schedule_check(record.key, now)
 
     def _remove_older(self, record: Record) -> None:
-        self._positions.pop(record.key, None)
+        """Take a version out of the older ones if it is there; always void its artifact's cached claims."""
+        self._position_cache.pop(record.key, None)
         older = self._older.get(record.key, {})
-        self._predecessor_count -= older.pop(record, None) is Claim.PREDECESSOR
+        claim = older.pop(record, None)
+        if claim is Claim.PREDECESSOR:
+            self._predecessor_count -= 1
         if not older:
             self._older.pop(record.key, None)
 
-    def _mark(self, key: ArtifactKey, claim: Claim, now: float) -> None:
+    def _set_superseded_claim(self, key: ArtifactKey, claim: Claim, now: float) -> None:
         """Give all superseded versions of an artifact this claim."""
-        self._positions.pop(key, None)
+        self._position_cache.pop(key, None)
         for record in self._superseded(key):
             self._older[key][record] = claim
             if not claim:
@@ -519,7 +583,7 @@ class Versions:
 
     def _schedule_check(self, key: ArtifactKey, when: float) -> None:
         """Have `drop_superseded` examine an artifact, at `when` or sooner."""
-        self._unsettled[key] = None
+        self._to_check[key] = None
         self._check_at = min(self._check_at, when)
 
     def lost(self, record: Record, *, let_go: bool = False) -> None:
@@ -534,19 +598,20 @@ class Versions:
         self._remove_older(record)
         if self._visible.get(key) == record:
             del self._visible[key]
-            self._mark(key, Claim.NONE if let_go else Claim.ONLY_ONE_LEFT, now=0.0)
+            claim = Claim.NONE if let_go else Claim.ONLY_ONE_LEFT
+            self._set_superseded_claim(key, claim, now=0.0)  # With time 0, any check is due at once.
 
     def drop_superseded(self, now: float, may_go: Callable[[Record, float], bool]) -> list[Record]:
         """Stop holding the versions that no claim keeps, and return them.
 
         `may_go` is the guard's verdict. The end of a claim that this class tracks triggers a check. Nothing
-        reports the end of the guard's other claims, so we ask it again every `_RECHECK` seconds.
+        reports the end of the guard's other claims, so we ask it again every `_RECHECK_INTERVAL` seconds.
         """
         if now < self._check_at:
             return []
         self._end_leases(now)
-        keys = self._unsettled
-        self._unsettled = {}
+        keys = self._to_check
+        self._to_check = {}
         gone: list[Record] = []
         for key in keys:
             for record, claims in self.claims(key).items():
@@ -555,16 +620,18 @@ class Versions:
                 if may_go(record, now):
                     gone.append(record)
                 else:
-                    self._schedule_check(key, now + _RECHECK)
+                    self._schedule_check(key, now + _RECHECK_INTERVAL)
         for record in gone:
             self.lost(record)
         return gone
 
     def _end_leases(self, now: float) -> None:
-        for record in [record for record, until in self._leases.items() if until <= now]:
+        """Remove the expired leases, queue their artifacts for a check, and wait for the next expiry."""
+        expired = [record for record, until in self._leases.items() if until <= now]
+        for record in expired:
             del self._leases[record]
             self._requested.discard(record)
-            self._unsettled[record.key] = None
+            self._to_check[record.key] = None
         self._check_at = next(iter(self._leases.values()), NEVER)
 
     def drop_overwritten(self, key: ArtifactKey, root: bytes) -> list[Record]:
@@ -572,7 +639,7 @@ class Versions:
         stale = [
             record
             for record in self._superseded(key)
-            if record.root == root and record.store == self._store and record not in self._leases
+            if record.root == root and self.is_ours(record) and record not in self._leases
         ]
         for record in stale:
             self.lost(record)

@@ -38,11 +38,11 @@ from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, 
 MAX_CACHED = 20_000  # records, about 1 kB each
 # This many of an artifact's most recently replaced records stay cached even with no known holder, because a
 # peer may still be downloading one.
-_RECENT = 4
+_ALWAYS_CACHED = 4
 _TIMEOUTS = (1.0, 2.0, 4.0, 8.0)  # reply timeout in seconds for each successive round of a query
 _FANOUT = 2  # peers per round and missing record
 # Seconds after the last `fetch` call until the request expires and the newest version is downloaded again.
-_FETCH_LAPSES = 3.0
+_FETCH_LIFETIME = 3.0
 
 
 @dataclass(slots=True)
@@ -61,6 +61,14 @@ class _Fetch(NamedTuple):
     until: float
 
 
+def _discards_history(record: Record) -> bool:
+    """Return whether a record withdraws its name in a way that leaves no older version to go back to."""
+    if not record.withdrawn:
+        return False
+    keeps_history = record.life.renamed or record.life.undoable or record.life.history_from
+    return not keeps_history
+
+
 class OlderVersionLookup:
     """The state machine that lists, looks up and fetches older versions."""
 
@@ -76,7 +84,7 @@ class OlderVersionLookup:
         self._transfer = context.transfer
         # Records of older versions per artifact, with the least recently changed artifact first.
         self._cache: dict[ArtifactKey, list[Record]] = {}
-        self._cached = 0  # the number of records in `_cache`
+        self._cache_size = 0  # the number of records in `_cache`
         # Sequence of the last withdrawal that we saw per artifact. Authors on older releases do not include
         # it in their later records.
         self._ended_at: dict[ArtifactKey, int] = {}
@@ -95,24 +103,30 @@ class OlderVersionLookup:
         """
         newest = self._catalog.get(key)
         ended_at = 0 if newest is None else self.ended_at(newest)
-        found = []
-        held = self._versions.held(key)
-        holders = self._holders(key)
-        for entry, record in self.known(key).items():
-            peers = [*holders.get(entry, ()), *([self._membership.me] if record in held else ())]
-            peers += [BUCKET] if self._bucket.serves(record) and record.sequence > ended_at else []
-            if peers and (across_ends or record.sequence > ended_at):
-                found.append((record, peers))
-        return sorted(found, key=lambda version: -version[0].sequence)
+        held_here = self._versions.held(key)
+        other_holders = self._live_holders(key)
+        newest_first = sorted(self.known(key).values(), key=lambda record: record.sequence, reverse=True)
+        versions = []
+        for record in newest_first:
+            has_ended = record.sequence <= ended_at
+            holders = list(other_holders.get(entry_of(record), ()))
+            if record in held_here:
+                holders.append(self._membership.me)
+            if self._bucket.serves(record) and not has_ended:
+                holders.append(BUCKET)
+            if holders and (across_ends or not has_ended):
+                versions.append((record, holders))
+        return versions
 
     def is_outnumbered(self, record: Record) -> bool:
         """Return whether the cluster holds N distinct later versions, for the artifact's `versions: N`."""
         key = record.key
         newest = self._catalog.get(key) or record
-        entries = [entry for entry, peers in self._holders(key).items() if peers]
-        entries += map(entry_of, (*self._versions.held(key), *self._bucket.records(key)))
-        later = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
-        return len(later) >= max(1, newest.life.versions)
+        entries = [entry for entry, peers in self._live_holders(key).items() if peers]
+        entries += map(entry_of, self._versions.held(key))
+        entries += map(entry_of, self._bucket.records(key))
+        later_roots = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
+        return len(later_roots) >= max(1, newest.life.versions)
 
     def sequences(self, key: ArtifactKey) -> range:
         """Return the sequences that users can fetch: those since the artifact's last withdrawal or expiry.
@@ -123,7 +137,9 @@ class OlderVersionLookup:
         newest = self._catalog.get(key)
         if newest is None or not self._catalog.has_history(newest):
             return range(0)
-        return range(newest.life.history_from or self.ended_at(newest) + 1, newest.sequence + 1)
+        if newest.life.history_from:
+            return range(newest.life.history_from, newest.sequence + 1)
+        return range(self.ended_at(newest) + 1, newest.sequence + 1)
 
     def ended_at(self, newest: Record) -> int:
         """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
@@ -135,38 +151,37 @@ class OlderVersionLookup:
         newest = self._catalog.get(key)
         if newest is None:
             return {}
-        older = [
-            record
-            for record in (*self._cache.get(key, ()), *self._versions.held(key), *self._bucket.records(key))
+        records: dict[bytes, Record] = {}
+        for record in (*self._cache.get(key, ()), *self._versions.held(key), *self._bucket.records(key)):
             # An older version's own lifetime does not count: the newest record decides on expiry.
-            if not record.withdrawn and self._catalog.unlisted(record) in (Unlisted.NO, Unlisted.EXPIRED)
-            if record.sequence < newest.sequence
-        ]
-        return {
-            entry_of(record): record
-            for record in (*older, newest)
-            if record.sequence in sequences and not record.withdrawn
-        }
+            if record.withdrawn or self._catalog.unlisted(record) not in (Unlisted.NO, Unlisted.EXPIRED):
+                continue
+            if record.sequence < newest.sequence and record.sequence in sequences:
+                records[entry_of(record)] = record
+        if newest.sequence in sequences and not newest.withdrawn:
+            records[entry_of(newest)] = newest
+        return records
 
-    def _holders(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
+    def _live_holders(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the other living members that hold each version, by entry."""
         alive = self._membership.alive()
         me = self._membership.me
-        return {
-            entry: [peer for peer in peers if peer != me and peer in alive]
-            for entry, peers in self._replica_map.versions_of(key.hash).items()
-        }
+        holders = {}
+        for entry, peers in self._replica_map.versions_of(key.hash).items():
+            holders[entry] = [peer for peer in peers if peer != me and peer in alive]
+        return holders
 
-    def _missing(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
+    def _missing_records(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the older versions that living members hold and whose records we lack, newest first."""
-        older = self.sequences(key)[:-1]
+        older_sequences = self.sequences(key)[:-1]
         known = self.known(key)
-        missing = [
-            (entry, peers)
-            for entry, peers in self._holders(key).items()
-            if peers and entry not in known and version_of(entry)[0] in older
-        ]
-        return dict(sorted(missing, reverse=True)[:MAX_VERSIONS_WANTED])
+        missing = {}
+        for entry, holders in self._live_holders(key).items():
+            sequence, _ = version_of(entry)
+            if holders and entry not in known and sequence in older_sequences:
+                missing[entry] = holders
+        newest_first = sorted(missing, reverse=True)  # An artifact's entries sort by sequence.
+        return {entry: missing[entry] for entry in newest_first[:MAX_VERSIONS_WANTED]}
 
     # --- the cache --------------------------------------------------------------------------------
 
@@ -177,39 +192,53 @@ class OlderVersionLookup:
         `before` had withdrawn the name. A withdrawal that only reports a rename drops nothing.
         """
         if before.withdrawn:
-            self._ended_at.pop(record.key, None)
-            omits_withdrawal = record.life.since < before.sequence  # Its author runs an older release.
-            if omits_withdrawal and not before.life.renamed:
-                put_newest(self._ended_at, record.key, before.sequence, MAX_CACHED)
-        discards_history = record.withdrawn and not (
-            record.life.renamed or record.life.undoable or record.life.history_from
-        )
-        if discards_history or (before.withdrawn and not before.life.renamed):
-            self._cached -= len(self._cache.pop(record.key, ()))
+            self._note_withdrawal(before, record)
+        had_ended = before.withdrawn and not before.life.renamed
+        if had_ended or _discards_history(record):
+            self._drop_from_cache(record.key)
         elif not before.withdrawn:
-            self._remember(before)
+            self._add_to_cache(before)
 
-    def _remember(self, record: Record) -> None:
+    def _note_withdrawal(self, withdrawal: Record, successor: Record) -> None:
+        """Remember the sequence of a withdrawal if the record that follows it does not state it."""
+        self._ended_at.pop(successor.key, None)
+        omits_withdrawal = successor.life.since < withdrawal.sequence  # Its author runs an older release.
+        if omits_withdrawal and not withdrawal.life.renamed:
+            put_newest(self._ended_at, successor.key, withdrawal.sequence, MAX_CACHED)
+
+    def _add_to_cache(self, record: Record) -> None:
         """Add a record to the cache, and trim the cache.
 
-        An artifact keeps its `_RECENT` latest additions, and those that a peer holds. Beyond `MAX_CACHED`,
-        the least recently changed artifact loses all its records.
+        An artifact keeps its `_ALWAYS_CACHED` latest additions, and those that a peer holds. Beyond
+        `MAX_CACHED`, the least recently changed artifact loses all its records.
         """
-        before = self._cache.pop(record.key, [])
-        records = [*(cached for cached in before if cached != record), record]
-        held = self._replica_map.versions_of(record.key.hash) if len(records) > _RECENT else {}
-        records = [older for older in records[:-_RECENT] if entry_of(older) in held] + records[-_RECENT:]
+        records = [cached for cached in self._cache.get(record.key, ()) if cached != record]
+        records.append(record)
+        if len(records) > _ALWAYS_CACHED:
+            held_entries = self._replica_map.versions_of(record.key.hash)
+            still_held = [older for older in records[:-_ALWAYS_CACHED] if entry_of(older) in held_entries]
+            records = still_held + records[-_ALWAYS_CACHED:]
+        self._drop_from_cache(record.key)  # The artifact moves to the end.
         self._cache[record.key] = records
-        self._cached += len(records) - len(before)
-        while self._cached > MAX_CACHED:
-            self._cached -= len(self._cache.pop(next(iter(self._cache))))
+        self._cache_size += len(records)
+        while self._cache_size > MAX_CACHED:
+            least_recently_changed = next(iter(self._cache))
+            self._drop_from_cache(least_recently_changed)
+
+    def _drop_from_cache(self, key: ArtifactKey) -> None:
+        records = self._cache.pop(key, ())
+        self._cache_size -= len(records)
 
     # --- queries ----------------------------------------------------------------------------------
 
     def request(self, key: ArtifactKey, now: float) -> Out:
         """Query peers for the records that `available` lacks; `OlderVersionKnown` follows for each."""
-        stored: Out = [BucketVersionsNeeded(key)] if self._bucket.is_source_of(key) else []
-        return stored + ([] if key in self._queries else self._query(key, _Query(), now))
+        out: Out = []
+        if self._bucket.is_source_of(key):
+            out.append(BucketVersionsNeeded(key))
+        if key not in self._queries:
+            out += self._start_round(key, _Query(), now)
+        return out
 
     def is_pending(self, key: ArtifactKey, sequence: int | None = None) -> bool:
         """Return whether a running query may still add version `sequence` (None: any) to `available`."""
@@ -217,14 +246,18 @@ class OlderVersionLookup:
             return True  # We are waiting for the list of the artifact's versions in the bucket.
         if key not in self._queries:
             return False
-        return sequence is None or any(version_of(entry)[0] == sequence for entry in self._missing(key))
+        if sequence is None:
+            return True
+        missing_versions = map(version_of, self._missing_records(key))
+        return any(missing_sequence == sequence for missing_sequence, _ in missing_versions)
 
-    def _query(self, key: ArtifactKey, query: _Query, now: float) -> Out:
-        """Start the next round, or end the query if nothing is missing or no peer is left."""
+    def _start_round(self, key: ArtifactKey, query: _Query, now: float) -> Out:
+        """Start the next round, or end the query if nothing is missing or no peer or round is left."""
         self._queries.pop(key, None)
-        missing = self._missing(key) if query.rounds < len(_TIMEOUTS) else {}
-        wanted: dict[PeerId, list[bytes]] = {}
-        for entry, holders in missing.items():
+        if query.rounds >= len(_TIMEOUTS):
+            return []
+        wanted: dict[PeerId, list[bytes]] = {}  # the entries to request from each peer
+        for entry, holders in self._missing_records(key).items():
             for peer in self._peers_to_query(holders, query)[:_FANOUT]:
                 wanted.setdefault(peer, []).append(entry)
         if not wanted:
@@ -241,26 +274,30 @@ class OlderVersionLookup:
 
     def _peers_to_query(self, holders: list[PeerId], query: _Query) -> list[PeerId]:
         """Return who may know a version's record: its linked holders, its other holders, other neighbours."""
-        holders = sorted(holders, key=lambda peer: not self._dialing.linked(peer))
-        fresh = [
-            peer for peer in dict.fromkeys((*holders, *self._dialing.peers())) if peer not in query.queried
-        ]
+        linked_first = sorted(holders, key=lambda peer: not self._dialing.linked(peer))
+        candidates = dict.fromkeys((*linked_first, *self._dialing.peers()))
+        unqueried = [peer for peer in candidates if peer not in query.queried]
+        if unqueried:
+            return unqueried
         # Once all peers were queried, retry only holders: their reply may have been lost with a link,
         # whereas silence from another peer means that it lacks the record.
-        return fresh or holders
+        return linked_first
 
     def answer(self, message: VersionsWanted, sender: PeerId) -> Out:
         """Reply with those of the requested records that we know."""
-        known: dict[bytes, dict[bytes, Record]] = {}
-        found: dict[bytes, bytes] = {}
+        histories: dict[bytes, dict[bytes, Record]] = {}  # key hash -> that artifact's records, by entry
+        packed_records: dict[bytes, bytes] = {}  # by entry, so that a repeated entry gets one record
         for entry in entries_of(message.entries):
             key_hash = key_hash_of(entry)
-            if key_hash not in known:
+            if key_hash not in histories:
                 newest = self._catalog.with_key_hash(key_hash)
-                known[key_hash] = {} if newest is None else self.known(newest.key)
-            if (record := known[key_hash].get(entry)) is not None:
-                found[entry] = record.packed
-        return [Send(sender, Records(tuple(found.values())), LINK)] if found else []
+                histories[key_hash] = {} if newest is None else self.known(newest.key)
+            record = histories[key_hash].get(entry)
+            if record is not None:
+                packed_records[entry] = record.packed
+        if not packed_records:
+            return []
+        return [Send(sender, Records(tuple(packed_records.values())), LINK)]
 
     def awaits(self, record: Record) -> bool:
         """Return whether a record that is older than the catalog's is worth verifying."""
@@ -270,8 +307,8 @@ class OlderVersionLookup:
         """Cache an older record whose signature was verified, and report it, if a query waits for it."""
         if not self.awaits(record) or entry_of(record) in self.known(record.key):
             return []
-        self._remember(record)
-        if not self._missing(record.key):
+        self._add_to_cache(record)
+        if not self._missing_records(record.key):
             del self._queries[record.key]
         return [OlderVersionKnown(record)]
 
@@ -280,7 +317,7 @@ class OlderVersionLookup:
     def fetch(self, record: Record, now: float, lease: bool = True) -> Out:
         """Download exactly this version. The caller repeats this until the version is here.
 
-        The request lapses after `_FETCH_LAPSES`. With `lease`, an older version is kept for ten minutes,
+        The request lapses after `_FETCH_LIFETIME`. With `lease`, an older version is kept for ten minutes,
         instead of being dropped on arrival.
 
         An artifact has one download at a time, and this one displaces that of the newest version. There is
@@ -301,13 +338,20 @@ class OlderVersionLookup:
         if record != newest and would_be_our_newest:
             if key not in self._fetches and self._rules.wanting(newest):
                 out += self._transfer.want(newest, now)
-            coming = self._transfer.under_way(key)
-            if coming is not None and coming.sequence > record.sequence:
+            downloading = self._transfer.under_way(key)
+            if downloading is not None and downloading.sequence > record.sequence:
                 return out
-        if self._transfer.wanted(key) not in (None, record):
+        return out + self._download_instead(record, now)
+
+    def _download_instead(self, record: Record, now: float) -> Out:
+        """Give an artifact's one download to this version, for the next `_FETCH_LIFETIME` seconds."""
+        key = record.key
+        out: Out = []
+        wanted = self._transfer.wanted(key)
+        if wanted is not None and wanted != record:
             out += self._transfer.unwant(key, now)
-        self._fetches[key] = _Fetch(record, now + _FETCH_LAPSES)
-        self._due = min(self._due, now + _FETCH_LAPSES)
+        self._fetches[key] = _Fetch(record, now + _FETCH_LIFETIME)
+        self._due = min(self._due, now + _FETCH_LIFETIME)
         return out + self._transfer.want(record, now)
 
     def is_fetching(self, record: Record) -> bool:
@@ -317,9 +361,8 @@ class OlderVersionLookup:
 
     def arrived(self, record: Record, now: float) -> None:
         """Handle a completed version: if it was fetched, free the artifact's download slot."""
-        fetch = self._fetches.get(record.key)
-        if fetch is not None and fetch.record == record:
-            self._fetches[record.key] = _Fetch(record, until=now)
+        if self.is_fetching(record):
+            self._fetches[record.key] = _Fetch(record, until=now)  # The next `wake` ends it.
             self._due = now
 
     def offer_rollback(self, record: Record, sources: list[PeerId]) -> Out:
@@ -328,9 +371,8 @@ class OlderVersionLookup:
         for peer in sources:
             if peer in self._membership.alive():
                 out += self._unsent.say(peer, News((record.packed,)))
-                out += self._unsent.say(
-                    peer, Offer(entry_of(record), PRIORITIES.index("high"), asked=True, rate=0)
-                )
+                offer = Offer(entry_of(record), PRIORITIES.index("high"), asked=True, rate=0)
+                out += self._unsent.say(peer, offer)
         return out
 
     # --- time -------------------------------------------------------------------------------------
@@ -340,14 +382,16 @@ class OlderVersionLookup:
         out: Out = []
         for key, query in list(self._queries.items()):
             if now >= query.retry_at:
-                out += self._query(key, query, now)
-        for key in [key for key, (_, until) in self._fetches.items() if now >= until]:
+                out += self._start_round(key, query, now)
+        lapsed = [key for key, fetch in self._fetches.items() if now >= fetch.until]
+        for key in lapsed:
             del self._fetches[key]
             newest = self._catalog.get(key)
             if newest is not None and self._rules.wanting(newest):
                 out.append(WantChanged(newest, wanted=True))
-        retries = (query.retry_at for query in self._queries.values())
-        self._due = min((*retries, *(until for _, until in self._fetches.values())), default=NEVER)
+        deadlines = [query.retry_at for query in self._queries.values()]
+        deadlines += [fetch.until for fetch in self._fetches.values()]
+        self._due = min(deadlines, default=NEVER)
         return out
 
     def next_wakeup(self) -> float:

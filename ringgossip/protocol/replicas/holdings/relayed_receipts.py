@@ -30,19 +30,23 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, LimitHit, Out, Send
 from ringgossip.protocol.replicas.holdings.replica_map import (
+    DIGEST_BYTES,
     LIST_PAUSE,
+    LIST_REPLY_PAUSE,
     PART,
     entries_of,
     entry_of,
     fingerprint,
+    jittered,
 )
 from ringgossip.wire.codec import decode, encode
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted, Message, Relayed
 
 MAX_REPORTED = 10_000  # entries that one holder may report to one origin by relay: 720 kB
 MAX_HOLDERS = 1024
-_GAP = 0.25  # minimum seconds between two updates for the same origin
-_CHOICE = 8  # a random relay is drawn from this many best candidates
+_UPDATE_PAUSE = 0.25  # minimum seconds between two updates for the same origin
+_RELAYS_PER_UPDATE = 2
+_RELAY_CANDIDATES = 8  # a random relay is drawn from this many best candidates
 # A relay's token bucket per sender: bytes per second, burst size, and the minimum cost of a message.
 PASS_RATE = 64 * 1024
 PASS_BURST = 1 << 20
@@ -50,7 +54,7 @@ _MIN_MESSAGE_COST = 4096
 _SILENT_ROUNDS = 3  # silent rounds until a holder's list is requested: it may have lost everything
 _FEW = 8  # minimum number of silent holders to query per round, even if the holder table is full
 
-_DOMAIN = b"ringgossip relayed 1\0"
+_SIGNATURE_DOMAIN = b"ringgossip relayed 1\0"
 
 
 @dataclass(slots=True)
@@ -60,11 +64,15 @@ class _Reported:
     entries: dict[bytes, None] = field(default_factory=dict)
     xor: int = 0
     heard_at: float = -NEVER
-    asked_at: float = -NEVER
+    list_requested_at: float = -NEVER
     # A full list has arrived. Until then, the replica map may have stale entries from an earlier link.
     has_full_list: bool = False
-    asked: bool = False  # we requested a list, and its first part has not arrived
+    awaits_list: bool = False  # we requested a list, and its first part has not arrived
     partial_list: dict[bytes, None] | None = None  # the entries received so far; None if no list is arriving
+
+    def matches(self, digest: HoldingsDigest) -> bool:
+        """Return whether the holder's digest is that of these entries."""
+        return len(self.entries) == digest.count and self.xor.to_bytes(DIGEST_BYTES, "big") == digest.xor
 
 
 class RelayedReceipts:
@@ -77,27 +85,31 @@ class RelayedReceipts:
         booked: Callable[[PeerId], Iterable[bytes]],
         counted: Callable[[], Iterable[PeerId]],
     ) -> None:
+        """`booked` and `counted` read from the replica map who holds the artifacts that we have published.
+
+        `booked` returns one peer's entries of those artifacts, and `counted` all peers that have any.
+        """
         self._cluster = context.cluster
         self._signer = context.signer
         self._me = context.signer.certificate.peer_id
         self._rng = context.rng
         self._inventory = context.inventory
-        self._links = context.dialing.peers
-        self._linked = context.dialing.linked
+        self._linked_peers = context.dialing.peers
+        self._is_linked = context.dialing.linked
         self._member = context.membership.member
         self._is_refused = context.membership.is_refused
-        self._named = context.membership.peer_named
+        self._peer_named = context.membership.peer_named
         self._certificate = certificate
-        self._booked = booked  # returns the versions of our own artifacts that a peer is recorded as holding
-        self._counted = counted  # the peers that hold any of our own artifacts
-        self._interval = interval = context.settings.replicas.compare_interval
-        self._holders = Survey[list[PeerId]]()  # caches `counted()` if there are very many artifacts
-        self._number = 0  # of the last message that we signed
-        self._round_at = context.started_at + interval * context.rng.random()
+        self._our_entries_held_by = booked
+        self._holders_of_ours = counted
+        self._interval = context.settings.replicas.compare_interval
+        self._holders_cache = Survey[list[PeerId]]()  # caches `counted()` if there are very many artifacts
+        self._last_message_number = 0
+        self._round_at = context.started_at + self._interval * context.rng.random()
         # As a holder, per origin: pending updates, when they may be sent, and when our list was last sent.
-        self._news: dict[PeerId, dict[bytes, bool]] = {}  # True for a gained entry, False for a dropped one
-        self._news_at: dict[PeerId, float] = {}
-        self._listed_at: dict[PeerId, float] = {}
+        self._updates: dict[PeerId, dict[bytes, bool]] = {}  # entry -> whether we hold it now
+        self._updates_at: dict[PeerId, float] = {}
+        self._list_sent_at: dict[PeerId, float] = {}
         # State for the origin role: what each holder has reported to us through relays.
         self._reported: dict[PeerId, _Reported] = {}
         self._heard: dict[PeerId, tuple[int, int]] = {}  # (boot, number) of a peer's last accepted message
@@ -108,7 +120,7 @@ class RelayedReceipts:
 
     def link_opened(self, peer: PeerId) -> None:
         """Drop the relay state for a peer: announcements now use the link."""
-        for table in (self._news, self._news_at, self._listed_at, self._reported):
+        for table in (self._updates, self._updates_at, self._list_sent_at, self._reported):
             table.pop(peer, None)
 
     def link_broken(self, peer: PeerId) -> None:
@@ -127,17 +139,17 @@ class RelayedReceipts:
 
     def _queue_update(self, record: Record, is_held: bool, now: float) -> None:
         """Queue an update for a version's origin, if that is alive and has no link to us."""
-        origin = self._named(record.origin)
-        if origin is None or not self._is_unlinked(origin):
+        origin = self._peer_named(record.origin)
+        if origin is None or not self._needs_relay(origin):
             return
-        news = self._news.setdefault(origin, {})
-        if len(news) < MAX_REPORTED:  # the full list covers any overflow
-            news[entry_of(record)] = is_held
-        self._news_at.setdefault(origin, now)
+        updates = self._updates.setdefault(origin, {})
+        if len(updates) < MAX_REPORTED:  # the full list covers any overflow
+            updates[entry_of(record)] = is_held
+        self._updates_at.setdefault(origin, now)
 
-    def _is_unlinked(self, peer: PeerId) -> bool:
+    def _needs_relay(self, peer: PeerId) -> bool:
         """Return whether this is a live member that we have no link to."""
-        if peer == self._me or self._linked(peer):
+        if peer == self._me or self._is_linked(peer):
             return False
         member = self._member(peer)
         return member is not None and member.is_live
@@ -145,121 +157,139 @@ class RelayedReceipts:
     def wake(self, now: float) -> Out:
         """Send the updates, digests and list requests that are due."""
         out: Out = []
-        for origin, at in list(self._news_at.items()):
-            if at <= now:
+        for origin, due_at in list(self._updates_at.items()):
+            if now >= due_at:
                 out += self._send_updates(origin, now)
         if now >= self._round_at:
-            self._round_at = now + self._interval * (0.75 + 0.5 * self._rng.random())
-            if self._links():
+            self._round_at = now + jittered(self._interval, self._rng)
+            if self._linked_peers():  # Only those can be relays.
                 out += self._send_digests()
-                out += self._ask_silent(now)
+                out += self._query_silent_holders(now)
         return out
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return min(self._round_at, *self._news_at.values()) if self._news_at else self._round_at
+        if not self._updates_at:
+            return self._round_at
+        return min(self._round_at, *self._updates_at.values())
 
     def _send_updates(self, origin: PeerId, now: float) -> Out:
-        """Send an origin one message of queued updates. Any more wait for `_GAP` seconds."""
-        news = self._news.pop(origin, None)
-        if not news:
-            self._news_at.pop(origin, None)  # no change since the last update
+        """Send an origin one message of queued updates. Any more wait for `_UPDATE_PAUSE` seconds."""
+        updates = self._updates.pop(origin, None)
+        if not updates:
+            self._updates_at.pop(origin, None)  # no change since the last update
             return []
-        self._news_at[origin] = now + _GAP
-        part = list(news.items())[:PART]
-        if len(news) > PART:
-            self._news[origin] = dict(list(news.items())[PART:])
+        self._updates_at[origin] = now + _UPDATE_PAUSE
+        changes = list(updates.items())
+        part = changes[:PART]
+        if len(changes) > PART:
+            self._updates[origin] = dict(changes[PART:])
         added = b"".join(entry for entry, is_held in part if is_held)
         dropped = b"".join(entry for entry, is_held in part if not is_held)
         # Use the same two relays each time, so that messages mostly arrive in order.
-        return self._send_signed(origin, [Holding(added, dropped)], self._relays(origin)[:2])
+        relays = self._ranked_relays(origin)[:_RELAYS_PER_UPDATE]
+        return self._send_signed(origin, [Holding(added, dropped)], relays)
 
     def _send_digests(self) -> Out:
         """Send each live, unlinked origin the digest of what we hold of its artifacts."""
         out: Out = []
         for name in self._inventory.by_origin:
-            origin = self._named(name)
-            if origin is not None and self._is_unlinked(origin):
-                entries = self._entries_of(name)
-                digest = HoldingsDigest(len(entries), _xor(entries).to_bytes(16, "big"))
-                out += self._send_signed(origin, [digest], self._any_relay(origin))
+            origin = self._peer_named(name)
+            if origin is not None and self._needs_relay(origin):
+                entries = self._entries_held_from(name)
+                xor = _xor_of_fingerprints(entries)
+                digest = HoldingsDigest(len(entries), xor.to_bytes(DIGEST_BYTES, "big"))
+                out += self._send_signed(origin, [digest], self._draw_relay(origin))
         return out
 
-    def _ask_silent(self, now: float) -> Out:
+    def _query_silent_holders(self, now: float) -> Out:
         """Request the full list from the unlinked holders of our artifacts that have long been silent.
 
         A holder that has lost all its copies sends no digest. Without this request, we would go on counting
         those copies.
         """
+        holders = self._holders_cache.get(
+            lambda: list(self._holders_of_ours()), count=self._inventory.count(), now=now
+        )
         out: Out = []
-        unknown: list[PeerId] = []  # holders that are not in `_reported`
-        for holder in self._holders.get(
-            lambda: list(self._counted()), count=self._inventory.count(), now=now
-        ):
-            if self._is_unlinked(holder):
-                reported = self._reported.get(holder)
-                if reported is None:
-                    unknown.append(holder)
-                elif now >= max(
-                    reported.heard_at + _SILENT_ROUNDS * self._interval, reported.asked_at + self._interval
-                ):
-                    out += self._request_list(holder, reported, now)
-        # With more holders than table slots, query a few per round, or they would all evict each other.
-        room = max(_FEW, MAX_HOLDERS - len(self._reported))
-        start = int(self._rng.random() * len(unknown)) if len(unknown) > room else 0
-        for holder in (unknown[start:] + unknown[:start])[:room]:
+        untracked: list[PeerId] = []
+        for holder in holders:
+            if not self._needs_relay(holder):
+                continue
+            reported = self._reported.get(holder)
+            if reported is None:
+                untracked.append(holder)
+                continue
+            is_silent = now >= reported.heard_at + _SILENT_ROUNDS * self._interval
+            was_just_queried = now < reported.list_requested_at + self._interval
+            if is_silent and not was_just_queried:
+                out += self._request_list(holder, reported, now)
+        for holder in self._choose_untracked(untracked):
             out += self._request_list(holder, self._reported_by(holder), now)
         return out
 
-    def _entries_of(self, origin: str) -> list[bytes]:
+    def _choose_untracked(self, holders: list[PeerId]) -> list[PeerId]:
+        """Return which of these holders, which are not in `_reported`, to query in this round."""
+        # With more holders than table slots, query a few per round, or they would all evict each other.
+        room = max(_FEW, MAX_HOLDERS - len(self._reported))
+        if len(holders) <= room:
+            return holders
+        start = int(self._rng.random() * len(holders))
+        rotated = holders[start:] + holders[:start]
+        return rotated[:room]
+
+    def _entries_held_from(self, origin: str) -> list[bytes]:
         """Return the entries of the versions that we hold from this origin, at most `MAX_REPORTED`."""
-        return list(
-            dict.fromkeys(map(entry_of, islice(self._inventory.by_origin.get(origin, ()), MAX_REPORTED)))
-        )
+        records = islice(self._inventory.by_origin.get(origin, ()), MAX_REPORTED)
+        distinct_entries = dict.fromkeys(map(entry_of, records))
+        return list(distinct_entries)
 
     def _send_list(self, origin: PeerId, now: float) -> Out:
         """Send an origin the full list of what we hold of its artifacts, unless it has just had one."""
-        if now < self._listed_at.get(origin, -NEVER) + 0.8 * LIST_PAUSE:
+        if now < self._list_sent_at.get(origin, -NEVER) + LIST_REPLY_PAUSE:
             return []
-        self._listed_at[origin] = now
+        self._list_sent_at[origin] = now
         member = self._member(origin)
-        entries = [] if member is None else self._entries_of(member.name)
-        parts = [
-            HoldingsList(start == 0, start + PART >= len(entries), b"".join(entries[start : start + PART]))
-            for start in range(0, max(1, len(entries)), PART)
-        ]
+        entries = [] if member is None else self._entries_held_from(member.name)
         # Use one relay for all parts: they must arrive in order.
-        return self._send_signed(origin, parts, self._any_relay(origin))
+        return self._send_signed(origin, _list_messages(entries), self._draw_relay(origin))
 
     # --- sending ----------------------------------------------------------------------------------
 
     def _send_signed(self, to: PeerId, messages: Sequence[Message], relays: Sequence[PeerId]) -> Out:
         """Number and sign each message for the peer `to`, and send it through each of `relays`."""
-        member = self._member(to)
+        recipient = self._member(to)
         # Read our boot number each time: it rises while we run if a clone has used our identity.
         ourselves = self._member(self._me)
-        if member is None or ourselves is None or not relays:
+        if recipient is None or ourselves is None or not relays:
             return []
         out: Out = []
         for message in messages:
-            self._number += 1
+            self._last_message_number += 1
+            number = self._last_message_number
             body = encode(message)
-            signed = self._signed(self._me, to, member.boot, ourselves.boot, self._number, body)
-            relayed = Relayed(self._me, to, ourselves.boot, self._number, body, self._signer.sign(signed))
+            to_sign = self._signed(self._me, to, recipient.boot, ourselves.boot, number, body)
+            relayed = Relayed(self._me, to, ourselves.boot, number, body, self._signer.sign(to_sign))
             out += [Send(relay, relayed, LINK) for relay in relays]
         return out
 
-    def _relays(self, to: PeerId) -> list[PeerId]:
-        """Return our linked peers, those most likely to be linked to `to` first (see `connections`)."""
-        return sorted(self._links(), key=lambda peer: hash_bytes(min(peer, to) + max(peer, to)))
+    def _ranked_relays(self, to: PeerId) -> list[PeerId]:
+        """Return our linked peers, those most likely to be linked to `to` first.
 
-    def _any_relay(self, to: PeerId) -> list[PeerId]:
+        Nodes choose their links by this hash of the two peer ids (`links/connections.py`).
+        """
+        return sorted(self._linked_peers(), key=lambda peer: hash_bytes(min(peer, to) + max(peer, to)))
+
+    def _draw_relay(self, to: PeerId) -> list[PeerId]:
         """Return a list with one of the likeliest relays; empty if we have no link.
 
         The choice is random, because even the likeliest relay may have no link to `to`.
         """
-        relays = self._relays(to)[:_CHOICE]
-        return [relays[int(self._rng.random() * len(relays))]] if relays else []
+        relays = self._ranked_relays(to)[:_RELAY_CANDIDATES]
+        if not relays:
+            return []
+        index = int(self._rng.random() * len(relays))
+        return [relays[index]]
 
     def _signed(self, sender: PeerId, to: PeerId, to_boot: int, boot: int, number: int, body: bytes) -> bytes:
         """Return the bytes to sign. They bind a message to the cluster, both peers and their boot numbers.
@@ -267,81 +297,105 @@ class RelayedReceipts:
         A peer's *boot number* rises with each of its starts. So a message that was signed before its
         recipient restarted no longer verifies.
         """
-        numbers = b"".join(each.to_bytes(8, "big") for each in (to_boot, boot, number))
-        return _DOMAIN + self._cluster.encode() + b"\0" + sender + to + numbers + body
+        numbers = b"".join(counter.to_bytes(8, "big") for counter in (to_boot, boot, number))
+        return _SIGNATURE_DOMAIN + self._cluster.encode() + b"\0" + sender + to + numbers + body
 
     # --- receiving --------------------------------------------------------------------------------
 
     def receive(self, message: Relayed, sender: PeerId, now: float) -> tuple[Out, Holding | None]:
         """Forward a message if it is for another peer; otherwise verify and handle it.
 
-        `sender` is the linked peer that delivered the message, and `message.sender` the author that signed
-        it. Returns the effects, and any change of the author's holdings to enter in the replica map.
+        `sender` is the linked peer that delivered the message, and `message.sender` the peer that signed it.
+        Returns the effects, and any change of the signer's holdings to enter in the replica map.
         """
-        author, to = PeerId(message.sender), PeerId(message.to)
-        if to != self._me:
-            # Forward only the sender's own messages: with a single hop there can be no loops.
-            if author != sender or not self._linked(to):
-                return [], None
-            if not self._try_charge(sender, len(message.body), now):
-                return [LimitHit(sender, "messages that are passed on for it")], None
-            return [Send(to, message, LINK)], None
-        if self._is_refused(author):
-            return [], None  # The author's release is too old for us, although the relay still accepts it.
-        if author == self._me or self._linked(author) or not self._accept_once(message, author):
-            return [], None
+        if message.to != self._me:
+            return self._forward(message, sender, now), None
+        signer = PeerId(message.sender)
+        body = self._unwrap(message, signer)
+        match body:
+            case Holding():
+                return [], self._receive_update(signer, body, now)
+            case HoldingsDigest():
+                return self._receive_digest(signer, body, now), None
+            case HoldingsWanted():
+                return self._send_list(signer, now), None
+            case HoldingsList():
+                return [], self._receive_list(signer, body, now)
+        return [], None
+
+    def _forward(self, message: Relayed, sender: PeerId, now: float) -> Out:
+        """Act as the relay: pass a message on to its recipient, within the sender's rate limit."""
+        if message.sender != sender:
+            return []  # Forward only the sender's own messages: with a single hop there can be no loops.
+        recipient = PeerId(message.to)
+        if not self._is_linked(recipient):
+            return []
+        if not self._try_charge(sender, len(message.body), now):
+            return [LimitHit(sender, "messages that are passed on for it")]
+        return [Send(recipient, message, LINK)]
+
+    def _unwrap(self, message: Relayed, signer: PeerId) -> Message | None:
+        """Verify a message that is for us, and return its decoded body; None if we must ignore it."""
+        if self._is_refused(signer):
+            return None  # The signer's release is too old for us, although the relay still accepts it.
+        if signer == self._me or self._is_linked(signer):
+            return None
+        if not self._accept_once(message, signer):
+            return None
         try:
             body = decode(message.body)
         except PeerMisbehaved:
-            return [], None
-        match body:
-            case Holding():
-                return [], self._receive_update(author, body, now)
-            case HoldingsDigest():
-                return self._receive_digest(author, body, now), None
-            case HoldingsWanted():
-                return self._send_list(author, now), None
-            case HoldingsList():
-                return [], self._receive_list(author, body, now)
-        return [], None
+            return None
+        if not isinstance(body, Message):
+            return None  # This release does not know its type.
+        return body
 
     def _try_charge(self, sender: PeerId, size: int, now: float) -> bool:
         """Charge a message to its sender's token bucket if that has enough; return whether it had."""
-        left, since = self._budget.get(sender, (float(PASS_BURST), now))
-        left = min(PASS_BURST, left + (now - since) * PASS_RATE)
+        tokens, refilled_at = self._budget.get(sender, (float(PASS_BURST), now))
+        tokens = min(PASS_BURST, tokens + (now - refilled_at) * PASS_RATE)
         cost = max(size, _MIN_MESSAGE_COST)
-        self._budget[sender] = (left - cost if left >= cost else left, now)
-        return left >= cost
+        has_enough = tokens >= cost
+        if has_enough:
+            tokens -= cost
+        self._budget[sender] = (tokens, now)
+        return has_enough
 
-    def _accept_once(self, message: Relayed, author: PeerId) -> bool:
-        """Return whether a message is signed by `author` and newer than its last; if so, note its number.
+    def _accept_once(self, message: Relayed, signer: PeerId) -> bool:
+        """Return whether a message is signed by `signer` and newer than its last; if so, note its number.
 
         An update comes through two relays, so this also drops the duplicate.
         """
-        order = (message.boot, message.number)
-        certificate, ourselves = self._certificate(author), self._member(self._me)
-        if certificate is None or ourselves is None or order <= self._heard.get(author, (-1, -1)):
+        certificate = self._certificate(signer)
+        ourselves = self._member(self._me)
+        if certificate is None or ourselves is None:
             return False
-        signed = self._signed(author, self._me, ourselves.boot, *order, message.body)
+        position = (message.boot, message.number)
+        if signer in self._heard and position <= self._heard[signer]:
+            return False
+        signed = self._signed(signer, self._me, ourselves.boot, message.boot, message.number, message.body)
         if not self._signer.verify(certificate, message.signature, signed):
             return False
-        put_newest(self._heard, author, order, MAX_HOLDERS)
+        put_newest(self._heard, signer, position, MAX_HOLDERS)
         return True
 
-    def _heard_from(self, author: PeerId, now: float) -> _Reported:
-        reported = self._reported_by(author)
+    def _note_heard_from(self, holder: PeerId, now: float) -> _Reported:
+        """Note that a holder is not silent, and return what it has reported so far."""
+        reported = self._reported_by(holder)
         reported.heard_at = now
         return reported
 
-    def _reported_by(self, author: PeerId) -> _Reported:
+    def _reported_by(self, holder: PeerId) -> _Reported:
         """Return what a holder has reported, creating the state if needed, in a bounded LRU table."""
-        reported = self._reported.pop(author, None) or _Reported()
-        put_newest(self._reported, author, reported, MAX_HOLDERS)
+        reported = self._reported.pop(holder, None)
+        if reported is None:
+            reported = _Reported()
+        put_newest(self._reported, holder, reported, MAX_HOLDERS)
         return reported
 
-    def _receive_update(self, author: PeerId, update: Holding, now: float) -> Holding:
+    def _receive_update(self, holder: PeerId, update: Holding, now: float) -> Holding:
         """Apply an update to our record of a holder's entries; return it unchanged, for the replica map."""
-        reported = self._heard_from(author, now)
+        reported = self._note_heard_from(holder, now)
         for entry in entries_of(update.added):
             if entry not in reported.entries and len(reported.entries) < MAX_REPORTED:
                 reported.entries[entry] = None
@@ -352,41 +406,59 @@ class RelayedReceipts:
                 reported.xor ^= fingerprint(entry)
         return update
 
-    def _receive_digest(self, author: PeerId, digest: HoldingsDigest, now: float) -> Out:
+    def _receive_digest(self, holder: PeerId, digest: HoldingsDigest, now: float) -> Out:
         """Request the full list if the digest differs or we never had one, at most every `LIST_PAUSE`."""
-        reported = self._heard_from(author, now)
-        same = len(reported.entries) == digest.count and reported.xor.to_bytes(16, "big") == digest.xor
-        if (reported.has_full_list and same) or now < reported.asked_at + LIST_PAUSE:
+        reported = self._note_heard_from(holder, now)
+        if reported.has_full_list and reported.matches(digest):
             return []
-        return self._request_list(author, reported, now)
+        if now < reported.list_requested_at + LIST_PAUSE:
+            return []
+        return self._request_list(holder, reported, now)
 
-    def _request_list(self, author: PeerId, reported: _Reported, now: float) -> Out:
+    def _request_list(self, holder: PeerId, reported: _Reported, now: float) -> Out:
         """Request a holder's full list, and discard any list that has arrived only in part."""
-        reported.asked_at, reported.asked, reported.partial_list = now, True, None
-        return self._send_signed(author, [HoldingsWanted()], self._any_relay(author))
+        reported.list_requested_at = now
+        reported.awaits_list = True
+        reported.partial_list = None
+        return self._send_signed(holder, [HoldingsWanted()], self._draw_relay(holder))
 
-    def _receive_list(self, author: PeerId, part: HoldingsList, now: float) -> Holding | None:
+    def _receive_list(self, holder: PeerId, part: HoldingsList, now: float) -> Holding | None:
         """Collect one part of a requested list; after the last, return the update for the replica map.
 
         That update adds all listed entries, and drops those that the map has for this holder but the list
         lacks.
         """
-        reported = self._heard_from(author, now)
-        if part.first and reported.asked:
-            reported.asked, reported.partial_list = False, {}
+        reported = self._note_heard_from(holder, now)
+        if part.first and reported.awaits_list:
+            reported.awaits_list = False
+            reported.partial_list = {}
         if reported.partial_list is None or len(reported.partial_list) > MAX_REPORTED:
             return None
         for entry in entries_of(part.entries):
             reported.partial_list[entry] = None
         if not part.last:
             return None
-        reported.entries, reported.partial_list, reported.has_full_list = reported.partial_list, None, True
-        reported.xor = _xor(reported.entries)
-        stale = [entry for entry in self._booked(author) if entry not in reported.entries]
-        return Holding(b"".join(reported.entries), b"".join(stale))
+        reported.entries = reported.partial_list
+        reported.partial_list = None
+        reported.has_full_list = True
+        reported.xor = _xor_of_fingerprints(reported.entries)
+        stale = [entry for entry in self._our_entries_held_by(holder) if entry not in reported.entries]
+        return Holding(added=b"".join(reported.entries), dropped=b"".join(stale))
 
 
-def _xor(entries: Iterable[bytes]) -> int:
+def _list_messages(entries: list[bytes]) -> list[HoldingsList]:
+    """Split a full list into its messages. An empty list has one."""
+    if not entries:
+        return [HoldingsList(first=True, last=True, entries=b"")]
+    messages = []
+    for start in range(0, len(entries), PART):
+        end = start + PART
+        part = b"".join(entries[start:end])
+        messages.append(HoldingsList(first=start == 0, last=end >= len(entries), entries=part))
+    return messages
+
+
+def _xor_of_fingerprints(entries: Iterable[bytes]) -> int:
     total = 0
     for entry in entries:
         total ^= fingerprint(entry)

@@ -152,8 +152,10 @@ def shortfall(
     need = NEEDS[purpose]
     if any(copy.holder & need.enough_alone for copy in copies):
         return Shortfall.NONE
-    domains = need.domains or max(1, target)  # Even with `copies: 0`, the last copy stays.
-    if len(useful_domains(purpose, copies)) < domains:
+    needed_domains = need.domains
+    if needed_domains is None:  # The row says `TARGET`.
+        needed_domains = max(1, target)  # Even with `copies: 0`, the last copy stays.
+    if len(useful_domains(purpose, copies)) < needed_domains:
         return Shortfall.TOO_FEW
     needs_durable = bool(need.durable) and not is_ephemeral
     if needs_durable and not any(copy.holder & need.durable for copy in copies):

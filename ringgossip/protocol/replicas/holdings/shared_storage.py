@@ -18,6 +18,7 @@ unreadable, or does not appear on the disk in time, is downloaded as usual.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactShown
@@ -41,8 +42,8 @@ from ringgossip.wire.messages import PlaceWanted
 _SCAN_DELAY = 2.0  # seconds until the scan that follows our start, or a change of members
 _MAX_IN_FLIGHT = 16  # location requests and file checks in flight
 _REPLY_TIMEOUT = 10.0  # seconds that a member has to answer
-_MAX_REQUESTED = 10_000
-_STALE = 60.0  # seconds for which an NFS client may serve stale metadata (acregmax, acdirmax)
+_MAX_REQUESTED = 10_000  # artifacts for which we remember a local user's request
+_NFS_CACHE_SECONDS = 60.0  # seconds for which an NFS client may serve stale metadata (acregmax, acdirmax)
 # The group has `_GROUP_TIMEOUT + size / _GROUP_RATE` seconds to put a version on the shared disk.
 _GROUP_TIMEOUT = 600.0
 _GROUP_RATE = 1_000_000  # assumed bytes per second
@@ -63,8 +64,22 @@ class _Lookup:
 
     record: Record
     mate: PeerId
-    place: str  # the location that the member reported; empty until it answers
+    location: str  # as the mate reported it; empty until it answers
     until: float  # the deadline for the reply; `NEVER` during the check
+
+
+class _CheckedFile(NamedTuple):
+    """The result of a successful lookup."""
+
+    shown: Shown
+    location: str  # as the mate reported it; the periodic check needs it again
+
+
+class _Wait(NamedTuple):
+    """Since when we have been waiting for one version of an artifact."""
+
+    sequence: int
+    since: float
 
 
 class SharedStorage:
@@ -79,16 +94,13 @@ class SharedStorage:
         self._replica_map = context.replica_map
         self._placement = context.placement
         self._rng = context.rng
-        # Versions readable on the shared disk, each with the location that its holder reported.
-        self._shown: dict[ArtifactKey, tuple[Shown, str]] = {}
+        self._shown: dict[ArtifactKey, _CheckedFile] = {}  # versions that are readable on the shared disk
         # Artifacts that local users requested; they are exposed regardless of this node's role.
-        self._asked: dict[ArtifactKey, None] = {}
+        self._requested: dict[ArtifactKey, None] = {}
         self._queue: dict[ArtifactKey, Record] = {}  # versions whose lookup has yet to start
-        self._open: dict[ArtifactKey, _Lookup] = {}  # lookups in progress
-        # Versions that we cannot read on the shared disk: artifact -> (sequence, time of the first failure).
-        self._unreadable: dict[ArtifactKey, tuple[int, float]] = {}
-        # Versions that are not on the shared disk yet: artifact -> (sequence, time the wait began).
-        self._awaited: dict[ArtifactKey, tuple[int, float]] = {}
+        self._lookups: dict[ArtifactKey, _Lookup] = {}  # lookups in progress
+        self._unreadable: dict[ArtifactKey, _Wait] = {}  # versions whose lookups fail
+        self._awaited: dict[ArtifactKey, _Wait] = {}  # versions that are not on the shared disk yet
         # Versions that we download ourselves instead of using the shared disk: artifact -> sequence.
         self._given_up: dict[ArtifactKey, int] = {}
         self._scan: Iterator[Record] | None = None
@@ -102,7 +114,9 @@ class SharedStorage:
 
     def is_in_group(self, peer: PeerId) -> bool:
         """Return whether a member claims to be in our storage group."""
-        candidate = self._rules.candidate(peer) if self.shares() else None
+        if not self.shares():
+            return False
+        candidate = self._rules.candidate(peer)
         return candidate is not None and candidate.storage_group == self._rules.storage_group
 
     def group_holder(self, record: Record) -> PeerId | None:
@@ -118,17 +132,22 @@ class SharedStorage:
         If ours is the first copy in our *zone* (a site, such as a data centre), the nodes there that want the
         version are waiting for it too.
         """
+        peers: list[PeerId] = []
+        if self.shares():
+            peers += [peer for peer in self._dialing.peers() if self.is_in_group(peer)]
+        peers += [peer for peer in self._waiting_in_zone(record) if peer not in peers]
         origin = self._membership.peer_named(record.origin)
-        mates = [peer for peer in self._dialing.peers() if self.is_in_group(peer)] if self.shares() else []
-        mates += [peer for peer in self._waiting_in_zone(record) if peer not in mates]
-        return mates if origin is None or origin in mates else [origin, *mates]
+        if origin is not None and origin not in peers:
+            peers.insert(0, origin)
+        return peers
 
     def _waiting_in_zone(self, record: Record) -> list[PeerId]:
         """Return the members of our zone that want a version, if we are the first there to receive it."""
         rules = self._rules
         if not rules.zone or record.signer == rules.me:
             return []
-        if any(map(rules.is_inside, self._placement.sources(record))):
+        zone_has_source = any(map(rules.is_inside, self._placement.sources(record)))
+        if zone_has_source:
             return []
         return [peer for peer in rules.pullers(record) if rules.is_inside(peer)]
 
@@ -144,19 +163,20 @@ class SharedStorage:
         if not self._may_show(record):
             return False
         verdict = self._rules.wanting(record)
-        return record.key in self._asked or (isinstance(verdict, No) and verdict.code == "storage_group")
+        is_left_to_mate = isinstance(verdict, No) and verdict.code == "storage_group"
+        return is_left_to_mate or record.key in self._requested
 
     # --- what is shown ------------------------------------------------------------------
 
     def shared_copy(self, key: ArtifactKey) -> Shown | None:
         """Return the version of an artifact that is readable where another member stored it."""
-        found = self._shown.get(key)
-        return None if found is None else found[0]
+        file = self._shown.get(key)
+        return None if file is None else file.shown
 
     def has_shared_copy(self, record: Record) -> bool:
         """Return whether this or a later version is shown."""
-        found = self.shared_copy(record.key)
-        return found is not None and found.record.sequence >= record.sequence
+        shown = self.shared_copy(record.key)
+        return shown is not None and shown.record.sequence >= record.sequence
 
     def is_unreadable(self, record: Record, asked: bool = True) -> bool:
         """Return whether to download a version ourselves instead of using the shared disk.
@@ -166,14 +186,17 @@ class SharedStorage:
         """
         if self._given_up.get(record.key) == record.sequence:
             return True
-        return asked and self._unreadable.get(record.key, (0, 0.0))[0] == record.sequence
+        if not asked:
+            return False
+        failure = self._unreadable.get(record.key)
+        return failure is not None and failure.sequence == record.sequence
 
     # --- inputs -----------------------------------------------------------------------------------
 
     def ask(self, record: Record, now: float) -> Out:
         """Handle a local user's request for a version that is on the shared disk."""
-        if len(self._asked) < _MAX_REQUESTED:
-            self._asked[record.key] = None
+        if len(self._requested) < _MAX_REQUESTED:
+            self._requested[record.key] = None
         return self._queue_lookup(record, now)
 
     def entered(self, record: Record, now: float) -> Out:
@@ -188,15 +211,19 @@ class SharedStorage:
             return []
         out: Out = []
         for entry in entries:
-            record = self._catalog.with_key_hash(key_hash_of(entry))
-            if record is not None and entry_of(record) == entry and self._wants_to_show(record):
-                out += self._queue_lookup(record, now)
+            newest = self._catalog.with_key_hash(key_hash_of(entry))
+            if newest is None or entry_of(newest) != entry:
+                continue
+            if self._wants_to_show(newest):
+                out += self._queue_lookup(newest, now)
         return out
 
     def _queue_lookup(self, record: Record, now: float) -> Out:
         """Queue a location request for a version that may be on the shared disk."""
-        busy = self._open.get(record.key)
-        if self.has_shared_copy(record) or (busy is not None and busy.record == record):
+        if self.has_shared_copy(record):
+            return []
+        running = self._lookups.get(record.key)
+        if running is not None and running.record == record:
             return []
         self._queue[record.key] = record
         return self._start_lookups(now)
@@ -208,11 +235,12 @@ class SharedStorage:
 
     def forget(self, key: ArtifactKey) -> None:
         """Forget an artifact that we now hold ourselves, or that is no longer listed."""
-        self._asked.pop(key, None)
+        self._requested.pop(key, None)
         self._hide(key)
 
     def _hide(self, key: ArtifactKey) -> None:
-        for table in (self._shown, self._queue, self._open):
+        """Stop showing an artifact, and cancel its lookups."""
+        for table in (self._shown, self._queue, self._lookups):
             table.pop(key, None)
         self._clear_failures(key)
 
@@ -224,57 +252,70 @@ class SharedStorage:
     def _start_lookups(self, now: float) -> Out:
         """Send queued location requests, up to `_MAX_IN_FLIGHT`. Drop those that no mate can answer."""
         out: Out = []
-        while self._queue and len(self._open) < _MAX_IN_FLIGHT:
+        while self._queue and len(self._lookups) < _MAX_IN_FLIGHT:
             key = next(iter(self._queue))
             record = self._queue.pop(key)
             mate = self.group_holder(record)
             if mate is not None and self._may_show(record):
-                self._open[key] = _Lookup(record, mate, place="", until=now + _REPLY_TIMEOUT)
+                self._lookups[key] = _Lookup(record, mate, location="", until=now + _REPLY_TIMEOUT)
                 out.append(Send(mate, PlaceWanted(entry_of(record)), LINK))
         return out
 
     def placed(self, mate: PeerId, entry: bytes, place: str, now: float) -> Out:
         """Handle a member's reply with the location of its copy; empty means that it is on another disk."""
-        found = next((lookup for lookup in self._open.values() if entry_of(lookup.record) == entry), None)
-        if found is None or found.mate != mate or found.place:
-            return []  # We did not request this from that mate, or it has already replied.
+        lookup = self._lookup_for(entry)
+        if lookup is None or lookup.mate != mate:
+            return []  # We did not request this from that mate.
+        if lookup.location:
+            return []  # It has already replied.
         if not place:
-            return self._lookup_failed(found, "its file is on another disk", now)
-        # The member has replied, so clear the timeout; the local file check has none.
-        found.place = place
-        found.until = NEVER
-        return [CheckLocation(found.record, place, mate)]
+            return self._on_lookup_failed(lookup, "its file is on another disk", now)
+        lookup.location = place
+        lookup.until = NEVER  # Only the reply has a timeout; the local file check has none.
+        return [CheckLocation(lookup.record, place, mate)]
+
+    def _lookup_for(self, entry: bytes) -> _Lookup | None:
+        """Return the running lookup of the version that an entry names."""
+        for lookup in self._lookups.values():
+            if entry_of(lookup.record) == entry:
+                return lookup
+        return None
 
     def location_checked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
         """Handle the driver's check: the file is intact at `path`, or `path` is None with a `reason`."""
         key = record.key
-        lookup = self._open.get(key)
+        lookup = self._lookups.get(key)
         if lookup is None or lookup.record != record:
             return []
         if path is None:
-            return self._lookup_failed(lookup, reason, now)
-        del self._open[key]
-        out = self._start_lookups(now)
+            return self._on_lookup_failed(lookup, reason, now)
+        del self._lookups[key]
+        next_requests = self._start_lookups(now)
         if not self._may_show(record):
             self._shown.pop(key, None)
-            return out
-        before = self.shared_copy(key)
-        self._shown[key] = (Shown(record, path, lookup.mate), lookup.place)
-        self._clear_failures(key)
-        if before is not None and (before.record, before.path) == (record, path):
-            return out  # A periodic check found no change.
-        via = self._membership.name_of(lookup.mate)
-        event = Tell(ArtifactShown(key.text, record.sequence, record.size, path, via))
-        return [event, ReadableHere(record), *out]
+            return next_requests
+        return self._show(record, path, lookup) + next_requests
 
-    def _lookup_failed(self, lookup: _Lookup, reason: str, now: float) -> Out:
+    def _show(self, record: Record, path: str, lookup: _Lookup) -> Out:
+        """Give local users the path of a checked file, and report it if that is new."""
+        key = record.key
+        shown_before = self.shared_copy(key)
+        self._shown[key] = _CheckedFile(Shown(record, path, lookup.mate), lookup.location)
+        self._clear_failures(key)
+        if shown_before is not None and shown_before.record == record and shown_before.path == path:
+            return []  # A periodic check found no change.
+        mate_name = self._membership.name_of(lookup.mate)
+        event = ArtifactShown(key.text, record.sequence, record.size, path, mate_name)
+        return [Tell(event), ReadableHere(record)]
+
+    def _on_lookup_failed(self, lookup: _Lookup, reason: str, now: float) -> Out:
         """Handle a failed lookup: stop showing the version, report it, and start the next lookups.
 
         An NFS client may not see a new file for a minute. So we download the version ourselves only once it
-        has been unreadable for `_STALE` seconds, or at once if a user has requested it.
+        has been unreadable for `_NFS_CACHE_SECONDS`, or at once if a user has requested it.
         """
         record = lookup.record
-        del self._open[record.key]
+        del self._lookups[record.key]
         shown = self.shared_copy(record.key)
         if shown is not None and shown.record == record:
             del self._shown[record.key]
@@ -282,26 +323,28 @@ class SharedStorage:
         if not self._may_show(record):
             return out
         unreadable_for = self._track_wait(self._unreadable, record, now)
-        if unreadable_for >= _STALE:
+        if unreadable_for >= _NFS_CACHE_SECONDS:
             out += self._give_up(record)
         # If a user requested it, fall back to downloading it.
-        asked = record.key in self._asked and self._catalog.get(record.key) == record
-        if asked:
-            del self._asked[record.key]
-        return [*out, UnreadableHere(record, lookup.mate, reason, asked)]
+        is_requested = record.key in self._requested and self._catalog.get(record.key) == record
+        if is_requested:
+            del self._requested[record.key]
+        return [*out, UnreadableHere(record, lookup.mate, reason, is_requested)]
 
     def _give_up(self, record: Record) -> Out:
         """Treat this version as if we shared no disk, so that it is downloaded if wanted."""
         self._given_up[record.key] = record.sequence
-        return [WantChanged(record, wanted=True, code="")] if self._rules.wanting(record) else []
+        if not self._rules.wanting(record):
+            return []
+        return [WantChanged(record, wanted=True, code="")]
 
-    def _track_wait(self, table: dict[ArtifactKey, tuple[int, float]], record: Record, now: float) -> float:
+    def _track_wait(self, table: dict[ArtifactKey, _Wait], record: Record, now: float) -> float:
         """Return how long this version has been in `table`, adding it if it is new."""
-        sequence, since = table.get(record.key, (0, now))
-        if sequence != record.sequence:
-            since = now
-        table[record.key] = (record.sequence, since)
-        return now - since
+        wait = table.get(record.key)
+        if wait is None or wait.sequence != record.sequence:
+            wait = _Wait(record.sequence, since=now)
+            table[record.key] = wait
+        return now - wait.since
 
     def _wait_for_group(self, record: Record, now: float) -> bool:
         """Time our wait for the group to put this version on the disk; return whether it has timed out.
@@ -312,16 +355,19 @@ class SharedStorage:
         if not any(self._dialing.linked(peer) for peer in self._replica_map.holders(record)):
             self._awaited.pop(record.key, None)  # no source to download it from
             return False
-        return self._track_wait(self._awaited, record, now) >= _GROUP_TIMEOUT + record.size / _GROUP_RATE
+        waited = self._track_wait(self._awaited, record, now)
+        return waited >= _GROUP_TIMEOUT + record.size / _GROUP_RATE
 
     # --- time ----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
         """Time out location requests, recheck shown files, and scan for more."""
         out: Out = []
-        for key, lookup in list(self._open.items()):
-            if now >= lookup.until and self._open.get(key) is lookup:
-                out += self._lookup_failed(lookup, "its member does not say where it is stored", now)
+        for key, lookup in list(self._lookups.items()):
+            # Each failure starts queued lookups, which may replace one that this loop has yet to reach.
+            is_running = self._lookups.get(key) is lookup
+            if is_running and now >= lookup.until:
+                out += self._on_lookup_failed(lookup, "its member does not say where it is stored", now)
         out += self._start_lookups(now)
         if now >= self._scan_at:
             out += self._scan_batch(now)
@@ -330,15 +376,14 @@ class SharedStorage:
     def _scan_batch(self, now: float) -> Out:
         """Scan the next batch of the catalog for versions to show.
 
-        Each gets a lookup, unless the group has failed to download it in time. A new scan begins by checking
-        the files that are already shown.
+        A new scan begins by checking the files that are already shown.
         """
         out: Out = []
         if self._scan is None:
             if not self.shares():
                 for key in list(self._shown):
                     self._hide(key)
-                self._scan_at = self._next_cycle(now)
+                self._scan_at = self._next_scan_time(now)
                 return out
             out += self._recheck_shown()
             self._scan = (record for record in list(self._catalog.listed()) if self._wants_to_show(record))
@@ -346,36 +391,42 @@ class SharedStorage:
             record = next(self._scan, None)
             if record is None:
                 self._scan = None
-                self._scan_at = self._next_cycle(now)
+                self._scan_at = self._next_scan_time(now)
                 return out
-            if self.group_holder(record) is None and self._wait_for_group(record, now):
-                out += self._give_up(record)
-            else:
-                out += self._queue_lookup(record, now)
+            out += self._look_up_or_give_up(record, now)
         self._scan_at = now + self._settings.scan_pause
         return out
 
-    def _next_cycle(self, now: float) -> float:
+    def _look_up_or_give_up(self, record: Record, now: float) -> Out:
+        """Queue a lookup of a version, unless the group has failed to download it in time."""
+        if self.group_holder(record) is None:
+            has_timed_out = self._wait_for_group(record, now)
+            if has_timed_out:
+                return self._give_up(record)
+        return self._queue_lookup(record, now)
+
+    def _next_scan_time(self, now: float) -> float:
         """Return the next scan time, with jitter so that the group does not hit the disk all at once."""
-        return now + self._settings.shared_disk_interval * (0.9 + 0.1 * self._rng.random())
+        jitter = 0.9 + 0.1 * self._rng.random()
+        return now + self._settings.shared_disk_interval * jitter
 
     def _recheck_shown(self) -> Out:
         """Have the driver check each shown file again; hide those that are unlisted, or that we now hold."""
         out: Out = []
-        for key, (shown, place) in list(self._shown.items()):
-            if key in self._open:
+        for key, (shown, location) in list(self._shown.items()):
+            if key in self._lookups:
                 continue
             if not self._may_show(shown.record):
                 self._hide(key)
                 continue
-            self._open[key] = _Lookup(shown.record, shown.via, place, until=NEVER)
-            out.append(CheckLocation(shown.record, place, shown.via))
+            self._lookups[key] = _Lookup(shown.record, shown.via, location, until=NEVER)
+            out.append(CheckLocation(shown.record, location, shown.via))
         return out
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         if not self._shown and not self.shares():
             return NEVER
-        if not self._open:
+        if not self._lookups:
             return self._scan_at
-        return min(self._scan_at, *(lookup.until for lookup in self._open.values()))
+        return min(self._scan_at, *(lookup.until for lookup in self._lookups.values()))

@@ -7,7 +7,7 @@ A program keeps writing a database. Version 40 is confirmed, and 41 to 55 are no
 old, which says nothing about how far replication lags. So we keep the time of each unsent version's oldest
 change, and the *lag* is the age of version 41.
 
-A confirmed version stays sent even if its holders die; `redundancy/repair.py` and `redundancy/drain.py` deal with that.
+A confirmed version stays sent even if its holders die; repair and drains (`redundancy/`) deal with that.
 Confirmations are not persisted: after a start, all our versions are unsent until their holders report them.
 """
 
@@ -24,14 +24,29 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.eligibility import may_push
 
 _MAX_VERSIONS: Final = 64  # per artifact; beyond that, neighbours are merged, which can only overstate a lag
-# `has_more_under_way` stops after this many artifacts, or this many that have a taker.
-_MAX_CHECKED, _MAX_EXPECTED = 1000, 16
+_MAX_CHECKED: Final = 1000  # `has_more_under_way` checks at most this many artifacts,
+_MAX_EXPECTED: Final = 16  # and stops once this many of them are expected elsewhere.
 
 
 @dataclass(slots=True)
-class _Version:
+class _UnsentVersion:
     record: Record
     since: float  # the time of the oldest change that this version adds
+
+
+def _merge_closest_pair(versions: list[_UnsentVersion]) -> None:
+    """Replace two neighbours by one version, which has the later record and the earlier time.
+
+    The pair is the one that covers the shortest time. The newest version is never merged.
+    """
+
+    def seconds_covered(first: int) -> float:
+        after_pair = versions[first + 2]
+        return after_pair.since - versions[first].since
+
+    index = min(range(len(versions) - 2), key=seconds_covered)
+    later = versions.pop(index + 1)
+    versions[index].record = later.record
 
 
 class UnsentVersions:
@@ -43,18 +58,18 @@ class UnsentVersions:
         self._placement = context.placement
         self._rules = context.rules
         self._is_rejoining = is_rejoining
-        self._versions: dict[ArtifactKey, list[_Version]] = {}  # the oldest first
-        self._under_way: dict[ArtifactKey, None] = {}  # those of them that may have a taker
+        self._unsent: dict[ArtifactKey, list[_UnsentVersion]] = {}  # the oldest first
+        self._under_way: dict[ArtifactKey, None] = {}  # those of them that a node or the bucket may expect
         # The highest confirmed sequence of each of our databases and JSON Lines files (`has_games`).
         self._last_sent: dict[ArtifactKey, int] = {}
 
     def __contains__(self, key: ArtifactKey) -> bool:
-        return key in self._versions
+        return key in self._unsent
 
     def has_more_under_way(self, limit: int) -> bool:
         """Return whether more than `limit` of our artifacts are unsent, and expected by a node or the bucket.
 
-        Under `copies: 0`, the games of a board that no trainer wants stay unsent for ever. Finding the takers
+        Under `copies: 0`, the games of a board that no trainer wants stay unsent for ever. Finding that out
         is costly, so each call checks only some artifacts, in turn, and the answer may be a few calls late.
         """
         expected = 0
@@ -62,50 +77,50 @@ class UnsentVersions:
             if len(self._under_way) <= limit or expected >= _MAX_EXPECTED:
                 break
             del self._under_way[key]
-            if self._has_taker(self._versions[key][-1].record):
-                self._under_way[key] = None
+            newest = self._unsent[key][-1].record
+            if self._is_expected_elsewhere(newest):
+                self._under_way[key] = None  # It is now last, so the next call begins with others.
                 expected += 1
         return len(self._under_way) > limit
 
-    def _has_taker(self, record: Record) -> bool:
+    def _is_expected_elsewhere(self, record: Record) -> bool:
+        """Return whether a version is listed, and the bucket or another live node is due to get it."""
         if self._context.catalog.is_unlisted(record.key):
             return False
-        takers = self._placement.living(self._rules.pullers(record))
-        return self._placement.bucket.takes(record.kind) or any(peer != self._context.me for peer in takers)
+        pullers = self._placement.living(self._rules.pullers(record))
+        if self._placement.bucket.takes(record.kind):
+            return True
+        return any(peer != self._context.me for peer in pullers)
 
     def published(self, record: Record, now: float) -> None:
-        """Track a new version of ours as unsent since `now`.
-
-        Beyond `_MAX_VERSIONS`, two that are close in time are merged into the later record with the earlier
-        time.
-        """
-        versions = self._versions.setdefault(record.key, [])
-        versions.append(_Version(record, now))
+        """Track a new version of ours as unsent since `now`."""
+        versions = self._unsent.setdefault(record.key, [])
+        versions.append(_UnsentVersion(record, now))
         self._under_way[record.key] = None
         if len(versions) > _MAX_VERSIONS:
-            index = min(range(len(versions) - 2), key=lambda at: versions[at + 2].since - versions[at].since)
-            versions[index].record = versions.pop(index + 1).record
+            _merge_closest_pair(versions)
         self.recount(record.key)
 
     def backdate(self, record: Record, since: float) -> None:
         """Count a version as unsent from `since`, when its file already had these changes."""
-        for version in self._versions.get(record.key, ()):
+        for version in self._unsent.get(record.key, ()):
             if version.record == record:
                 version.since = min(version.since, since)
 
     def recount(self, key: ArtifactKey) -> None:
         """Forget the versions of an artifact that have been confirmed, or all if we no longer hold it."""
-        versions = []
-        for version in self._versions.pop(key, ()):
+        unconfirmed = []
+        for version in self._unsent.pop(key, ()):
             if not self._is_confirmed(version.record):
-                versions.append(version)
+                unconfirmed.append(version)
             elif KINDS[key.kind].has_games:
                 self._last_sent[key] = max(version.record.sequence, self._last_sent.get(key, 0))
-        if self._context.versions.visible(key) is None:
+        is_held = self._context.versions.visible(key) is not None
+        if not is_held:
             self._last_sent.pop(key, None)
-        elif versions:
-            self._versions[key] = versions
-        if key not in self._versions:
+        if is_held and unconfirmed:
+            self._unsent[key] = unconfirmed
+        else:
             self._under_way.pop(key, None)
 
     def is_sent(self, key: ArtifactKey, sequence: int) -> bool:
@@ -113,11 +128,9 @@ class UnsentVersions:
 
         That is so if this or a later version was confirmed, or if the artifact needs no copies.
         """
-        return (
-            key not in self._versions
-            or not self._needs_copies(key)
-            or self._last_sent.get(key, 0) >= sequence
-        )
+        if key not in self._unsent or not self._needs_copies(key):
+            return True
+        return self._last_sent.get(key, 0) >= sequence
 
     def _is_confirmed(self, record: Record) -> bool:
         """Return whether another node or the bucket has this version, or a later one.
@@ -131,17 +144,18 @@ class UnsentVersions:
 
     def artifacts(self) -> dict[ArtifactKey, float]:
         """Return the time of the oldest unsent change of each listed artifact that should have copies."""
-        return {key: versions[0].since for key, versions in self._versions.items() if self._needs_copies(key)}
+        return {key: versions[0].since for key, versions in self._unsent.items() if self._needs_copies(key)}
 
     def _needs_copies(self, key: ArtifactKey) -> bool:
         """Return whether an artifact is still listed, and `copies:` or its strategy calls for a copy."""
-        is_copied = self._rules.settings.copies_of(key.kind) or self._rules.plan(key.kind).copies
-        return bool(is_copied) and not self._context.catalog.is_unlisted(key)
+        if not self._rules.settings.copies_of(key.kind) and not self._rules.plan(key.kind).copies:
+            return False
+        return not self._context.catalog.is_unlisted(key)
 
     def has_receiver(self, kind: str) -> bool:
         """Return whether a living member or the bucket takes this kind."""
         alive = self._context.membership.alive()
-        return self._placement.bucket.takes(kind) or any(self._takes(peer, kind) for peer in alive)
+        return self._placement.bucket.takes(kind) or any(self._can_receive(peer, kind) for peer in alive)
 
     def expects_receiver(self, kind: str) -> bool:
         """Return whether a seed, our bucket or a recently lost member may soon take this kind.
@@ -149,19 +163,26 @@ class UnsentVersions:
         A short job publishes a file and stops before it has reached its seed, the address through which it
         joins. No member is known yet, but it is worth waiting for one.
         """
-        membership, bucket = self._context.membership, self._rules.settings.bucket
+        membership = self._context.membership
         is_alone = len(membership.alive()) <= 1
         if is_alone and (membership.seeds() or self._is_rejoining()):
             return True
+        bucket = self._rules.settings.bucket
         if bucket is not None and bucket.write and kind in bucket.stored_kinds:
             return True
-        not_left = (member for member in membership.members() if member.state is not MemberState.LEFT)
-        recently_lost = (member.peer for member in not_left if self._rules.is_remembered(member.peer))
-        return any(self._takes(peer, kind) for peer in recently_lost)
+        for member in membership.members():
+            may_return = member.state is not MemberState.LEFT and self._rules.is_remembered(member.peer)
+            if may_return and self._can_receive(member.peer, kind):
+                return True
+        return False
 
-    def _takes(self, peer: PeerId, kind: str) -> bool:
+    def _can_receive(self, peer: PeerId, kind: str) -> bool:
         """Return whether another member may read this kind, and our rules allow pushing it there."""
-        other = None if peer == self._context.me else self._rules.candidate(peer)
-        if other is None or (other.reader is not None and not other.reader.may_read_kind(kind)):
+        if peer == self._context.me:
             return False
-        return bool(may_push(self._rules.myself(), other, kind))
+        receiver = self._rules.candidate(peer)
+        if receiver is None:
+            return False
+        if receiver.reader is not None and not receiver.reader.may_read_kind(kind):
+            return False
+        return bool(may_push(self._rules.myself(), receiver, kind))
