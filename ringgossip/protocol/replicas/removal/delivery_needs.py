@@ -14,7 +14,7 @@ In two cases `keep:` still applies, and `status` names the versions that it with
   file that keeps its replica because it grows (`growing_files.py`) gets its updates.
 
 Nothing here is stored. After a restart or a reload, the code that writes the folders reports each path (a
-`Slot`) to `checked` again.
+`Slot`) again.
 """
 
 from collections import Counter
@@ -34,9 +34,11 @@ from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.pointing import Folder, IsThere
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
+from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 
 _MAX_COUNTED: Final = 1000  # withheld versions that one call of `status` counts
+_MAX_NAMED: Final = 3  # and that it names
 
 
 class _Lack(NamedTuple):
@@ -46,9 +48,22 @@ class _Lack(NamedTuple):
     needs: tuple[Target, ...]
 
 
-def _content(record: Record) -> Target:
+def _content_of(record: Record) -> Target:
     """Identify a version by kind, name and content hash, as a pointer identifies its target."""
     return Target.of(record.kind, record.name, record.root.hex())
+
+
+def _is_newer_pointer(record: Record, delivered: Entry | None) -> bool:
+    """Return whether `record` is a later version of a pointer that was delivered, whatever its content.
+
+    The versions of a marker, an empty file such as `DONE`, differ only in their target. One made by `publish`
+    has no target, so it is enough if either version has one.
+    """
+    if delivered is None:
+        return False
+    if not delivered.target and not target_of(record):
+        return False
+    return is_older(delivered, record)
 
 
 class DeliveryNeeds:
@@ -69,7 +84,9 @@ class DeliveryNeeds:
 
     def is_needed(self, record: Record) -> bool:
         """Return whether a folder waits for this content."""
-        return bool(self._needed) and record.origin != self._name and _content(record) in self._needed
+        if not self._needed or record.origin == self._name:
+            return False
+        return _content_of(record) in self._needed
 
     def clear(self) -> None:
         """Forget all paths, because the rules may have changed."""
@@ -86,23 +103,22 @@ class DeliveryNeeds:
         downloads.
         """
         previous = self._lacking.pop((folder, slot), None)
-        needs: tuple[Target, ...] = ()
+        old_needs = previous.needs if previous else ()
         record = self._choice.awaited(slot, has, now)
-        if record is not None:
-            # Comparing content is not enough for a *marker*, an empty file such as `DONE`. Its versions
-            # differ only in their target. One made by `publish` has no target, so check both versions.
-            is_new_pointer = (
-                has is not None and bool(has.target or target_of(record)) and is_older(has, record)
-            )
-            is_lacking = is_new_pointer or not folder.has(slot, record.root.hex())
-            is_news = is_lacking and self._is_news(record, has, folder.since(slot))
-            is_due = is_news and self._overrides_keep(record, links)
-            needs = tuple(self._needs(record, is_lacking, is_due, is_there))
-            if needs or (is_lacking and not KINDS[record.kind].has_games):
-                self._lacking[folder, slot] = _Lack(record, needs)
-            if is_news and KINDS[record.kind].live:
-                self._growing.changed(record, now)
-        return self._replace_needs(previous.needs if previous else (), needs, now)
+        if record is None:
+            return self._replace_needs(old_needs, (), now)
+
+        is_lacking = _is_newer_pointer(record, has) or not folder.has(slot, record.root.hex())
+        lacks_new_version = is_lacking and not self._is_backlog(record, has, folder.since(slot))
+        is_due = lacks_new_version and self._overrides_keep(record, links)
+        needs = tuple(self._needed_content(record, is_lacking, is_due, is_there))
+        # `problems` names the versions that `keep:` withholds, except for games, which `status` only counts.
+        may_be_reported = is_lacking and not KINDS[record.kind].has_games
+        if needs or may_be_reported:
+            self._lacking[folder, slot] = _Lack(record, needs)
+        if lacks_new_version and KINDS[record.kind].live:
+            self._growing.changed(record, now)
+        return self._replace_needs(old_needs, needs, now)
 
     def _replace_needs(self, before: tuple[Target, ...], needs: tuple[Target, ...], now: float) -> Out:
         """Replace one path's needs `before` by `needs`, and start downloading those that are new."""
@@ -111,7 +127,11 @@ class DeliveryNeeds:
         for need in before:
             if not self._needed[need]:
                 del self._needed[need]
-        return [effect for need in needs if need not in before for effect in self._pull(need, now)]
+        out: Out = []
+        for need in needs:
+            if need not in before:
+                out += self._download(need, now)
+        return out
 
     def _overrides_keep(self, record: Record, links: bool) -> bool:
         """Return whether a version that is no backlog is delivered whatever `keep:` says."""
@@ -125,27 +145,31 @@ class DeliveryNeeds:
             return False
         return descent(replica, record) is Descent.CONTINUES
 
-    def _is_news(self, record: Record, has: Entry | None, since: float) -> bool:
-        """Return whether a version that a folder lacks is no backlog.
+    def _is_backlog(self, record: Record, delivered: Entry | None, rule_since: float) -> bool:
+        """Return whether a version that a folder lacks is from before the folder's time, and may be skipped.
 
-        `since` is when the folder's rule first applied, in Unix seconds. An update of a delivered file is
-        news, and so is a name that was published since then.
+        `rule_since` is when the folder's rule first applied, in Unix seconds.
         """
         if target_of(record) is not None and record.sequence > 1:
             # `latest` is rewritten at each checkpoint, and is never backlog. A `DONE` per checkpoint may be.
-            return True
-        since = min(since, self._clock.wall(self._started_at))  # The stored time may be from a wrong clock.
-        is_update = has is not None
-        return is_update or 0 < 1000 * since <= record.life.published_at
+            return False
+        if delivered is not None:
+            return False  # It updates a file that the folder has.
+        started_at = self._clock.wall(self._started_at)
+        since_ms = 1000 * min(rule_since, started_at)  # The stored time may be from a wrong clock.
+        was_published_since = 0 < since_ms <= record.life.published_at
+        return not was_published_since
 
-    def _needs(self, record: Record, is_lacking: bool, is_due: bool, is_there: IsThere) -> Iterator[Target]:
+    def _needed_content(
+        self, record: Record, is_lacking: bool, is_due: bool, is_there: IsThere
+    ) -> Iterator[Target]:
         """Yield the content that is exempt from `keep:`: of the version, its sidecars and its target.
 
         `is_lacking` says that the folder lacks the version, and `is_due` that it must get it despite `keep:`.
         A version that is not due, but is on this node anyway, may still need its sidecars and its target.
         """
         if is_due:
-            yield _content(record)
+            yield _content_of(record)
         elif self._choice.readable(record) != record:
             return  # The version is not here, and `keep:` may withhold it with its sidecars and target.
         # Sidecars are published as one *bundle*. These are the newest one, and ours for this version.
@@ -153,7 +177,7 @@ class DeliveryNeeds:
         if bundle is not None:
             was_never_here = not local_bundle and not self._flags.is_evicted(bundle)
             if is_due or was_never_here:
-                yield _content(bundle)
+                yield _content_of(bundle)
         target = target_of(record)
         if target is None or not is_lacking:
             return
@@ -162,11 +186,13 @@ class DeliveryNeeds:
         if (is_due or target.kind == record.kind) and not is_there(target):
             yield target
 
-    def _pull(self, need: Target, now: float) -> Out:
+    def _download(self, need: Target, now: float) -> Out:
         """Start downloading the listed versions with this content, even if `keep:` has evicted them."""
         out = Out()
         of_any_author = Slot(need.kind, origin="", name=need.name)
-        for record in filter(self.is_needed, self._choice.listed(of_any_author)):
+        for record in self._choice.listed(of_any_author):
+            if not self.is_needed(record):
+                continue
             if self._has_keep_rule(record):
                 out += self._flags.forget_eviction(record.key)
             if self._rules.wants_now(record, now):
@@ -176,17 +202,24 @@ class DeliveryNeeds:
     def _has_keep_rule(self, record: Record) -> bool:
         return any(rule.kind == record.kind for rule in self._rules.settings.keep)
 
+    def _is_withheld(self, record: Record) -> bool:
+        """Return whether `keep:` is the reason why we do not download a version."""
+        if not self._has_keep_rule(record):
+            return False
+        verdict = self._rules.wanting(record)
+        return isinstance(verdict, No) and verdict.code == "evicted"
+
     def problems(self) -> list[Problem]:
         """Return one problem for all that `keep:` withholds from `deliver:`."""
-        wanting = self._rules.wanting
-        lacking = (record for record, _ in self._lacking.values() if self._has_keep_rule(record))
-        withheld = (record for record in lacking if getattr(wanting(record), "code", "") == "evicted")
+        withheld = (lack.record for lack in self._lacking.values() if self._is_withheld(lack.record))
         names = list(dict.fromkeys(record.key.text for record in islice(withheld, _MAX_COUNTED)))
         if not names:
             return []
-        text = f"`keep:` withholds {'at least ' * (len(names) == _MAX_COUNTED)}{names_text(names, 3)}"
+        listing = names_text(names, _MAX_NAMED)
+        if len(names) == _MAX_COUNTED:
+            listing = f"at least {listing}"
         remedy = (
             "fetch one with `ringgossip wait KIND NAME --delivered`, raise the limit, narrow `match:`, "
             "or let old names expire with `retention:`"
         )
-        return [problem("keep_withholds", f"{text} from `deliver:`", remedy)]
+        return [problem("keep_withholds", f"`keep:` withholds {listing} from `deliver:`", remedy)]

@@ -20,7 +20,8 @@ it by its 72-byte *entry*: key hash, sequence and content hash.
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import islice, takewhile
+from itertools import islice
+from typing import NamedTuple
 
 from ringgossip._base.passes import Survey, Worklist
 from ringgossip._base.text import bytes_text, count_text, names_text, quoted
@@ -44,7 +45,7 @@ _SOON = 2.0  # seconds until the next scan after `keep:` or a pin changed
 _TIMEOUT = 10.0  # seconds that holders have to answer
 _MAX_PENDING = 200  # evictions waiting for pledges at one time
 _SLICE = 200  # copies that could not be evicted, and that each scan judges again although nothing has changed
-_DIALED = 3  # holders to connect to, if none is linked
+_MAX_DIALED = 3  # holders to connect to, if none is linked
 _REMEDIES: dict[Obstacle, str] = {
     Unmet.LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
     Unmet.ONLY_EPHEMERAL: "add a lasting node or a bucket that takes it, or let it expire with `retention:`",
@@ -66,6 +67,26 @@ class _Pending:
     needs_enrolled: bool = False  # One of the pledges must be from an enrolled keeper.
     # For our share: the holders that rank after us. They pledge only what their own `keep:` covers.
     after_us: frozenset[PeerId] = frozenset()
+
+    @property
+    def passes_share_on(self) -> bool:
+        """Whether we are a keeper of the version, and try to leave it to holders that rank after us."""
+        return bool(self.after_us)
+
+
+class _Blocked(NamedTuple):
+    """Why the last scan could not evict a copy."""
+
+    obstacle: Obstacle
+    was_blocked_before: bool  # The scan before that could not evict it either.
+
+
+@dataclass(slots=True)
+class _Total:
+    """The size of our share of one kind."""
+
+    files: int = 0
+    size: int = 0
 
 
 class Eviction:
@@ -94,18 +115,17 @@ class Eviction:
         self._placement = context.placement
         self._rng = context.rng
         self._leaving: dict[bytes, _Pending] = {}  # evictions that wait for pledges, by version entry
-        # Copies that the last scan could not evict -> (why, whether the scan before could not either).
-        self._blocked: dict[Record, tuple[Obstacle, bool]] = {}
+        self._blocked: dict[Record, _Blocked] = {}  # copies that the last scan could not evict
         self._share: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
-        self._totals = Survey[dict[str, tuple[int, int]]]()
+        self._share_totals = Survey[dict[str, _Total]]()  # caches the result of `_add_up_share`
         self._for_next_scan: dict[Record, None] = {}
-        self._ahead = Worklist[Record]()  # what the running scan has yet to judge
+        self._to_judge = Worklist[Record]()  # in the running scan
         self._batch_at = NEVER
         self._unanswered: dict[Record, None] = {}  # copies whose keepers have not all pledged in time
         self._no_scan_before = context.started_at
-        self._scan_at = context.started_at + context.settings.replicas.evict_interval * (
-            0.5 + context.rng.random()
-        )
+        self._scan_at = context.started_at + self._jittered(self._settings.evict_interval)
+
+    # --- events ---------------------------------------------------------------------------------
 
     def gone(self, record: Record) -> None:
         """Cancel the pending eviction of a copy that is no longer here."""
@@ -116,7 +136,9 @@ class Eviction:
 
     def holders_changed(self, key: ArtifactKey) -> None:
         """Have the next scan judge the copies of an artifact again that we could not evict."""
-        for record in self._versions.held(key) if self._share or self._blocked else ():
+        if not self._share and not self._blocked:
+            return
+        for record in self._versions.held(key):
             if record in self._share or record in self._blocked:
                 self._for_next_scan[record] = None
 
@@ -142,18 +164,28 @@ class Eviction:
         Games get their rule on all trainers, so that pause is long enough for a loop over the hosts.
         """
         limits_games = any(KINDS[rule.kind].has_games for rule in self._rules.settings.keep)
-        pause = self._settings.evict_interval / 2 if limits_games else _SOON
-        self._scan_at = self._no_scan_before = now + pause
+        if limits_games:
+            pause = self._settings.evict_interval / 2
+        else:
+            pause = _SOON
+        self._no_scan_before = now + pause
+        self._scan_at = now + pause
 
     def _scan_in_about(self, seconds: float, now: float) -> None:
-        due = now + seconds * (0.5 + self._rng.random())
-        self._scan_at = min(self._scan_at, max(due, self._no_scan_before))
+        due = max(now + self._jittered(seconds), self._no_scan_before)
+        self._scan_at = min(self._scan_at, due)
+
+    def _jittered(self, seconds: float) -> float:
+        """Return a random duration between 0.5 and 1.5 times `seconds`."""
+        return seconds * (0.5 + self._rng.random())
+
+    # --- requesting pledges ---------------------------------------------------------------------
 
     def lacks_holders(self, removal: RemoveCopy, now: float) -> bool:
         """Return whether a removal would have too few pledges even if every holder gave one."""
-        return self._obstacle(removal, self._stand_ins(removal), now) in LACKS_HOLDERS
+        return self._obstacle_if_pledged(removal, self._stand_ins_to_request(removal), now) in LACKS_HOLDERS
 
-    def _stand_ins(self, removal: RemoveCopy) -> dict[PeerId, StandIn]:
+    def _stand_ins_to_request(self, removal: RemoveCopy) -> dict[PeerId, StandIn]:
         """Return the holders whose pledges we would request."""
         stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
         if not self._relies_on_keepers(removal):
@@ -161,7 +193,8 @@ class Eviction:
         if removal.cause is Cause.SURPLUS:
             keepers = self._rules.pullers(removal.record)
         else:
-            keepers = self._keepers(removal, filter(self._dialing.linked, stand_ins))
+            linked = [peer for peer in stand_ins if self._dialing.linked(peer)]
+            keepers = self._keepers(removal, linked)
         return {peer: stand_ins[peer] for peer in keepers if peer in stand_ins}
 
     def _relies_on_keepers(self, removal: RemoveCopy) -> bool:
@@ -169,8 +202,9 @@ class Eviction:
 
         They must not rely on each other, so only its keepers are asked, and their pledges are binding.
         """
-        is_outranked = removal.cause is Cause.SURPLUS and self._rules.census_of(removal.record).releasing
-        return bool(is_outranked) or removal.cause is Cause.KEEP
+        if removal.cause is Cause.SURPLUS:
+            return bool(self._rules.census_of(removal.record).releasing)  # Only if it is outranked.
+        return removal.cause is Cause.KEEP
 
     def _keepers(self, removal: RemoveCopy, holders: Iterable[PeerId]) -> list[PeerId]:
         """Return as few of the holders that rank before us as the guard needs; all if they are too few.
@@ -178,42 +212,62 @@ class Eviction:
         If those few have failed us once, it is all of them too, so that one silent member blocks nothing.
         """
         before_us = self._ranked_before_us(removal.record, holders)
-
-        def are_enough(peers: Iterable[PeerId]) -> bool:
-            return self._guard.missing_for_keep(replace(removal, holders=tuple(peers))) is None
-
-        if removal.record in self._unanswered or not are_enough(before_us):
+        if removal.record in self._unanswered or not self._are_enough(removal, before_us):
             return before_us
-        keepers = next(filter(are_enough, (before_us[:count] for count in range(len(before_us) + 1))))
-        for peer in reversed(keepers[1:-1]):  # The first may be the enrolled one, and the last was needed.
-            if are_enough(other for other in keepers if other != peer):
+        # Take the best holders until they are enough.
+        keepers: list[PeerId] = []
+        for peer in before_us:
+            if self._are_enough(removal, keepers):
+                break
+            keepers.append(peer)
+        # Leave out those that add nothing. The first may be the enrolled one, and the last was needed.
+        for peer in reversed(keepers[1:-1]):
+            others = [keeper for keeper in keepers if keeper != peer]
+            if self._are_enough(removal, others):
                 keepers.remove(peer)
         return keepers
+
+    def _are_enough(self, removal: RemoveCopy, holders: Iterable[PeerId]) -> bool:
+        """Return whether the pledges of these holders would be enough for an eviction by `keep:`."""
+        return self._guard.missing_for_keep(replace(removal, holders=tuple(holders))) is None
 
     def _ranked_before_us(self, record: Record, holders: Iterable[PeerId]) -> list[PeerId]:
         """Return the holders on which we may rely, the best keeper first.
 
-        The author comes last. It counts as no copy, but may be a model's one lasting holder beside spots.
+        The author comes last. It counts as no copy, but may be a model's only holder that is not ephemeral.
         """
-        members = list(filter(None, map(self._rules.candidate, (*holders, self._me))))
-        replicas = [member for member in members if member.name != record.origin]
-        incumbents = () if self._guard.needs_exact(record) else self._placement.incumbents(record)
+        authors = []
+        replica_holders = []
+        for peer in (*holders, self._me):
+            member = self._rules.candidate(peer)
+            if member is None:
+                continue
+            if member.name == record.origin:
+                authors.append(member.peer)
+            else:
+                replica_holders.append(member)
+
         # A member that has only been offered the version is ranked as if it had it.
-        incumbents = (*((member.peer, record.sequence) for member in replicas), *incumbents)
+        incumbents = [(holder.peer, record.sequence) for holder in replica_holders]
+        if not self._guard.needs_exact(record):
+            incumbents.extend(self._placement.incumbents(record))
+
         census = self._rules.census_beyond_keep(record)
-        ranked = [
-            member.peer
-            for member in census.rank_holders(record.key.hash, record.origin, replicas, incumbents)
-        ]
-        authors = [member.peer for member in members if member.name == record.origin]
-        return [*takewhile(lambda peer: peer != self._me, ranked), *authors]
+        before_us = []
+        for holder in census.rank_holders(record.key.hash, record.origin, replica_holders, tuple(incumbents)):
+            if holder.peer == self._me:
+                break
+            before_us.append(holder.peer)
+        return before_us + authors
 
     def _has_enrolled_keeper(self, record: Record, peers: Iterable[PeerId]) -> bool:
-        return any(
-            member.enrolled and member.name != record.origin for member in self._placement.staying(peers)
-        )
+        """Return whether one of `peers`, other than the author, stays and is enrolled: no token node."""
+        staying = self._placement.staying(peers)
+        return any(member.enrolled and member.name != record.origin for member in staying)
 
-    def _obstacle(self, removal: RemoveCopy, pledged: Iterable[PeerId], now: float) -> Obstacle | None:
+    def _obstacle_if_pledged(
+        self, removal: RemoveCopy, pledged: Iterable[PeerId], now: float
+    ) -> Obstacle | None:
         """Return what would still prevent a removal if these peers had pledged; None if nothing."""
         return self._guard.obstacle(replace(removal, holders=tuple(pledged)), now)
 
@@ -230,16 +284,16 @@ class Eviction:
         """
         if not self._guard.obstacle(removal, now):
             return [removal]
-        stand_ins = self._stand_ins(removal)
-        if self._obstacle(removal, stand_ins, now):
+        stand_ins = self._stand_ins_to_request(removal)
+        if self._obstacle_if_pledged(removal, stand_ins, now):
             return []
         linked = {peer: stand_in for peer, stand_in in stand_ins.items() if self._dialing.linked(peer)}
-        if not self._obstacle(removal, linked, now):
+        if not self._obstacle_if_pledged(removal, linked, now):
             return self._request_pledges(removal, linked, now)
         if removal.cause in (Cause.KEEP, Cause.SURPLUS):
             return []  # No caller waits for these.
         unlinked = [peer for peer in stand_ins if peer not in linked]
-        return [NeedLink(peer) for peer in unlinked[:_DIALED]]
+        return [NeedLink(peer) for peer in unlinked[:_MAX_DIALED]]
 
     def _pass_share_on(self, removal: RemoveCopy, now: float) -> Out:
         """Try to evict a version of our share, by relying on holders whose own limits cover it.
@@ -253,7 +307,7 @@ class Eviction:
         holders = self._placement.stand_ins(record, self._guard.needs_exact(record))
         replicas = (peer for peer in holders if peer != record.signer)
         linked = {peer: holders[peer] for peer in replicas if self._dialing.linked(peer)}
-        if self._obstacle(removal, linked, now):
+        if self._obstacle_if_pledged(removal, linked, now):
             return []
         if self._rules.myself().enrolled and not self._has_enrolled_keeper(record, linked):
             return []
@@ -266,98 +320,135 @@ class Eviction:
         entry = entry_of(removal.record)
         eviction = self._leaving.get(entry)
         if eviction is None or eviction.removal != removal or now >= eviction.until:
-            eviction = self._leaving[entry] = _Pending(removal, until=now + _TIMEOUT, asked={})
+            eviction = _Pending(removal, until=now + _TIMEOUT, asked={})
+            self._leaving[entry] = eviction
         if removal.cause is Cause.KEEP and self._rules.myself().enrolled:
             eviction.needs_enrolled = self._has_enrolled_keeper(removal.record, stand_ins)
-        # These two causes remove backup copies, which we hold only for others. They need no *binding* pledge,
-        # only a confirmation that the stand-in exists now. A binding one would stop a trainer from updating
-        # its copy of a database in place, so it would fall behind whenever another node drops a backup copy.
-        # The trainer still cannot remove its copy without collecting new pledges.
-        is_binding = removal.cause not in (Cause.SURPLUS, Cause.NO_ROOM) or self._relies_on_keepers(removal)
+        is_binding = self._needs_binding_pledges(removal)
         out: Out = []
         for peer, stand_in in stand_ins.items():
-            if eviction.asked.get(peer) != stand_in.entry:
-                eviction.asked[peer] = stand_in.entry
-                within_keep = peer in eviction.after_us
-                request = PledgeWanted(
-                    stand_in.entry, stand_in.is_exact, is_binding, stand_in.records, within_keep
-                )
-                out.append(Send(peer, request, LINK))
+            if eviction.asked.get(peer) == stand_in.entry:
+                continue
+            eviction.asked[peer] = stand_in.entry
+            request = PledgeWanted(
+                stand_in.entry,
+                exact=stand_in.is_exact,
+                binding=is_binding,
+                records=stand_in.records,
+                within_keep=peer in eviction.after_us,
+            )
+            out.append(Send(peer, request, LINK))
         return out
+
+    def _needs_binding_pledges(self, removal: RemoveCopy) -> bool:
+        """Return whether holders must promise to keep their copies, and not just confirm that they exist.
+
+        A confirmation is enough to remove a backup copy, which we hold only for others. A promise would stop
+        a trainer from updating its copy of a database in place, so it would fall behind whenever another node
+        drops a backup copy. The trainer still cannot remove its copy without collecting new pledges.
+        """
+        removes_backup_copy = removal.cause in (Cause.SURPLUS, Cause.NO_ROOM)
+        return not removes_backup_copy or self._relies_on_keepers(removal)
 
     def pledge_verified(self, record: Record, now: float) -> bool:
         """Pledge a copy that was just hashed; return False if the pledge must be refused."""
         held = self._versions.stays(entry_of(record))
-        return held is not None and self._pledge(held, is_binding=True, now=now)
+        if held is None:
+            return False
+        return self._try_pledge(held, is_binding=True, now=now)
 
     # --- time -----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
         """Start evicting copies that exceed the rules; abandon evictions that got too few pledges in time."""
-        for entry, eviction in list(self._leaving.items()):
-            if now >= eviction.until:
-                del self._leaving[entry]
-                if not eviction.after_us:
-                    self._unanswered[eviction.removal.record] = None
-        out = self._begin_scan(now) if now >= self._scan_at else []
-        if self._ahead and now >= self._batch_at:
+        self._abandon_overdue(now)
+        out: Out = []
+        if now >= self._scan_at:
+            out += self._begin_scan(now)
+        if self._to_judge and now >= self._batch_at:
             self._batch_at = now + self._settings.scan_pause
-            for record in self._ahead.take(max(0, _MAX_PENDING - len(self._leaving))):
+            batch_size = max(0, _MAX_PENDING - len(self._leaving))
+            for record in self._to_judge.take(batch_size):
                 out += self._judge(record, now)
         return out
+
+    def _abandon_overdue(self, now: float) -> None:
+        for entry, eviction in list(self._leaving.items()):
+            if now < eviction.until:
+                continue
+            del self._leaving[entry]
+            if not eviction.passes_share_on:
+                self._unanswered[eviction.removal.record] = None
 
     def _begin_scan(self, now: float) -> Out:
         """Queue the copies that newly exceed the rules, or whose holders have changed, and a few others."""
         # Jitter: a peer before 0.10.0 that always scanned at the same moment would always refuse us.
-        self._scan_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
+        self._scan_at = now + self._jittered(self._settings.evict_interval)
         self._keep.tick(now)
         self._growing.forget_idle(now)
-        out, share = self._keep.persist(), list(islice(self._share, _SLICE))
-        if not self._ahead:  # Otherwise the evictions that are still to come may make enough room.
-            pledged = (record for record in self._for_next_scan if self._waits_for_our_pledge(record, now))
-            out += self._rebalancing.offer(share, self._would_relieve, sum(record.size for record in pledged))
-        changed, self._for_next_scan = self._for_next_scan, {}
-        self._ahead.extend((*self._keep.take_exceeding(), *changed, *islice(self._blocked, _SLICE), *share))
+        out = self._keep.persist()
+        part_of_share = list(islice(self._share, _SLICE))
+        if not self._to_judge:  # Otherwise the evictions that are still to come may make enough room.
+            soon_freed = self._bytes_kept_for_pledges(now)
+            out += self._rebalancing.offer(part_of_share, self._would_relieve, soon_freed)
+        self._to_judge.extend(self._keep.take_exceeding())
+        self._to_judge.extend(self._for_next_scan)
+        self._to_judge.extend(islice(self._blocked, _SLICE))
+        self._to_judge.extend(part_of_share)
+        self._for_next_scan = {}
         self._batch_at = now
         return out
 
-    def _waits_for_our_pledge(self, record: Record, now: float) -> bool:
-        return record not in self._share and self._guard.is_pledged(record, now)
+    def _bytes_kept_for_pledges(self, now: float) -> int:
+        """Return the size of the copies whose eviction waits for a pledge of ours to expire."""
+        return sum(
+            record.size
+            for record in self._for_next_scan
+            if record not in self._share and self._guard.is_pledged(record, now)
+        )
 
     def _would_relieve(self, record: Record, peer: PeerId) -> bool:
         """Return whether we could evict a copy if one more peer held it, and only then."""
-        keepers = self._ranked_before_us(record, [*self._guard.other_holders(record), peer])
-        with_peer = RemoveCopy(record, Cause.KEEP, "", tuple(keepers))
-        without = replace(with_peer, holders=tuple(keeper for keeper in keepers if keeper != peer))
-        return not self._guard.missing_for_keep(with_peer) and bool(self._guard.missing_for_keep(without))
+        removal = RemoveCopy(record, Cause.KEEP, "")
+        with_peer = self._ranked_before_us(record, [*self._guard.other_holders(record), peer])
+        without_peer = [keeper for keeper in with_peer if keeper != peer]
+        return self._are_enough(removal, with_peer) and not self._are_enough(removal, without_peer)
 
     def _judge(self, record: Record, now: float) -> Out:
         """Start to evict a copy that exceeds the rules, or note why it stays."""
-        was_blocked = self._blocked.pop(record, None) is not None
+        was_blocked = record in self._blocked
+        self._blocked.pop(record, None)
         self._share.pop(record, None)
-        if not (reason := self._keep.reason_to_evict(record)):
+        reason = self._keep.reason_to_evict(record)
+        if not reason:
             return []
-        removal = RemoveCopy(record, Cause.KEEP, reason)
-        if claims := self._guard.claims(record, now) & _NEEDS_USER:
-            self._blocked[record] = next(iter(claims)), was_blocked
+
+        claims_to_report = self._guard.claims(record, now) & _NEEDS_USER
+        if claims_to_report:
+            first_claim = next(iter(claims_to_report))
+            self._blocked[record] = _Blocked(first_claim, was_blocked)
             self._for_next_scan[record] = None
-        elif self._growing.keeps_replica(record, now):
-            self._for_next_scan[record] = None  # Without a replica, its next version would come whole.
-        elif self._rebalancing.keeps_returning(record, now):
+            return []
+        if self._growing.keeps_replica(record, now):
+            self._for_next_scan[record] = None
+            return []  # Without a replica, its next version would come whole.
+        if self._rebalancing.keeps_returning(record, now):
             self._share[record] = None
-        elif self._is_our_share(removal):
+            return []  # Other nodes would only bring it back again.
+
+        removal = RemoveCopy(record, Cause.KEEP, reason)
+        if self._is_our_share(removal):
             self._share[record] = None
             return self._pass_share_on(removal, now)
-        elif (obstacle := self._obstacle(removal, self._guard.other_holders(record), now)) in LACKS_HOLDERS:
-            self._blocked[record] = obstacle, was_blocked
-            return self._try_release(removal, now)  # Holders of unknown later versions may still pledge.
+        obstacle = self._obstacle_if_pledged(removal, self._guard.other_holders(record), now)
+        if obstacle in LACKS_HOLDERS:
+            # Try it all the same: holders of later versions that we do not know may still pledge.
+            self._blocked[record] = _Blocked(obstacle, was_blocked)
         else:
             self._for_next_scan[record] = None  # A claim may be in the way, or a keeper may refuse.
-            return self._try_release(removal, now)
-        return []
-
-    def _try_release(self, removal: RemoveCopy, now: float) -> Out:
-        return [] if entry_of(removal.record) in self._leaving else self.release(removal, now)
+        if entry_of(record) in self._leaving:
+            return []  # The pledges are already requested.
+        return self.release(removal, now)
 
     def _is_our_share(self, removal: RemoveCopy) -> bool:
         """Return whether we are a keeper of a version that another node with a limit need not hold.
@@ -367,10 +458,11 @@ class Eviction:
         record = removal.record
         holders = self._placement.stand_ins(record, self._guard.needs_exact(record))
         before_us = self._ranked_before_us(record, holders)
-        if not self._guard.missing_for_keep(replace(removal, holders=tuple(before_us))):
-            return False
-        others = dict.fromkeys((*holders, *sorted(self._rules.census(record.kind).limiters)))
-        return not self._guard.missing_for_keep(replace(removal, holders=tuple(others)))
+        if self._are_enough(removal, before_us):
+            return False  # They are its keepers.
+        nodes_with_limit = sorted(self._rules.census(record.kind).limiters)
+        possible_holders = dict.fromkeys((*holders, *nodes_with_limit))
+        return self._are_enough(removal, possible_holders)
 
     def has_share(self) -> bool:
         """Return whether this node is a keeper of any version beyond its limits."""
@@ -378,24 +470,28 @@ class Eviction:
 
     def notes(self, now: float) -> list[Problem]:
         """Return for each kind how much `keep:` leaves to other nodes, and how large our share is."""
-        totals = self._totals.get(self._add_up_share, count=len(self._share), now=now)
-        found = []
-        for kind, away in self._keep.kept_away(now).items():
-            count, size = totals.get(kind, (0, 0))
-            text = f"`keep:` leaves {count_text(away, 'older file')} of {kind} to other nodes"
-            if count:
-                text += f", and this node keeps {count:,} ({bytes_text(size)}) beyond its limit as its share"
-            if count or (away and KINDS[kind].has_games):
-                found.append(
-                    problem("keep_reached", text, f"`ringgossip wait {quoted(kind)} NAME` fetches one")
-                )
-        return found
+        totals = self._share_totals.get(self._add_up_share, count=len(self._share), now=now)
+        notes = []
+        for kind, left_to_others in self._keep.kept_away(now).items():
+            share = totals.get(kind)
+            lacks_games = left_to_others > 0 and KINDS[kind].has_games
+            if share is None and not lacks_games:
+                continue
+            text = f"`keep:` leaves {count_text(left_to_others, 'older file')} of {kind} to other nodes"
+            if share is not None:
+                size = bytes_text(share.size)
+                text += f", and this node keeps {share.files:,} ({size}) beyond its limit as its share"
+            notes.append(problem("keep_reached", text, f"`ringgossip wait {quoted(kind)} NAME` fetches one"))
+        return notes
 
-    def _add_up_share(self) -> dict[str, tuple[int, int]]:
-        totals: dict[str, tuple[int, int]] = {}
+    def _add_up_share(self) -> dict[str, _Total]:
+        totals: dict[str, _Total] = {}
         for record in self._share:
-            count, size = totals.get(record.kind, (0, 0))
-            totals[record.kind] = count + 1, size + record.size
+            if record.kind not in totals:
+                totals[record.kind] = _Total()
+            total = totals[record.kind]
+            total.files += 1
+            total.size += record.size
         return totals
 
     def problems(self) -> list[Problem]:
@@ -405,36 +501,41 @@ class Eviction:
         """
         if not self._rules.settings.keep:
             return []
-        blocked: dict[Obstacle, list[Record]] = {}
-        for record, (obstacle, was_blocked_before) in self._blocked.items():
-            if was_blocked_before or obstacle is Unmet.ONLY_EPHEMERAL:
-                blocked.setdefault(obstacle, []).append(record)
-        return [
-            problem(
-                "keep_blocked",
-                f"`keep:` cannot evict {names_text([record.key.text for record in records])}: "
-                f"{obstacle_text(obstacle)}",
-                _REMEDIES.get(obstacle) or self._remedy(records[:_SLICE]),
-            )
-            for obstacle, records in blocked.items()
-        ]
+        by_obstacle: dict[Obstacle, list[Record]] = {}
+        for record, blocked in self._blocked.items():
+            if blocked.was_blocked_before or blocked.obstacle is Unmet.ONLY_EPHEMERAL:
+                by_obstacle.setdefault(blocked.obstacle, []).append(record)
+        problems = []
+        for obstacle, records in by_obstacle.items():
+            names = names_text([record.key.text for record in records])
+            text = f"`keep:` cannot evict {names}: {obstacle_text(obstacle)}"
+            problems.append(problem("keep_blocked", text, self._remedy(obstacle, records)))
+        return problems
 
-    def _remedy(self, records: list[Record]) -> str:
-        """Return the advice for copies that have too few other holders."""
-        holders = ((one, self._placement.staying(self._guard.other_holders(one))) for one in records)
-        has_replica = any(holder.name != one.origin for one, others in holders for holder in others)
-        return (
-            f"add a node that wants it, {'lower `copies`, ' if has_replica else ''}or let it expire with "
-            "`retention:`; its author, leaving nodes and the bucket do not count"
-        )
+    def _remedy(self, obstacle: Obstacle, records: list[Record]) -> str:
+        """Return the advice for copies that `obstacle` keeps from being evicted."""
+        if obstacle in _REMEDIES:
+            return _REMEDIES[obstacle]
+        # They have too few other holders.
+        advice = "add a node that wants it, "
+        if any(self._has_other_replica(record) for record in records[:_SLICE]):
+            advice += "lower `copies`, "
+        advice += "or let it expire with `retention:`; its author, leaving nodes and the bucket do not count"
+        return advice
+
+    def _has_other_replica(self, record: Record) -> bool:
+        holders = self._placement.staying(self._guard.other_holders(record))
+        return any(holder.name != record.origin for holder in holders)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         if not self._rules.settings.keep:
             return NEVER
-        can_go_on = self._ahead and len(self._leaving) < _MAX_PENDING
-        due = min(self._scan_at, self._batch_at) if can_go_on else self._scan_at
-        return min([due, *(eviction.until for eviction in self._leaving.values())])
+        deadlines = [eviction.until for eviction in self._leaving.values()]
+        deadlines.append(self._scan_at)
+        if self._to_judge and len(self._leaving) < _MAX_PENDING:
+            deadlines.append(self._batch_at)
+        return min(deadlines)
 
     # --- messages -----------------------------------------------------------------------------------
 
@@ -456,75 +557,94 @@ class Eviction:
         A refusal is sent at once. A grant becomes `SendPledges`, so that the I/O layer checks the file first.
         If we lack a version but the request includes its record, we may pledge a later one that has its data.
         """
-        theirs = dict(zip(entries_of(request.entries), map(unpack_record, request.records)))
+        their_records = {
+            entry: unpack_record(packed)
+            for entry, packed in zip(entries_of(request.entries), request.records)
+        }
         granted: list[tuple[bytes, Record]] = []
         refused: list[bytes] = []
         for entry in entries_of(request.entries):
-            held = self._stand_in_for(entry, request.exact)
-            if held is None and entry in theirs:
-                held = self._continuing(theirs[entry])
-            if held is not None and request.within_keep and self._keep.reason_to_evict(held):
-                held = None
-            if held is not None and self._pledge(held, request.binding, now):
+            held = self._own_stand_in(entry, request.exact)
+            if held is None and entry in their_records:
+                held = self._continuation_of(their_records[entry])
+            if held is None:
+                refused.append(entry)
+            elif request.within_keep and self._keep.reason_to_evict(held):
+                refused.append(entry)  # A keeper wants to pass it on, but it exceeds our limits too.
+            elif self._try_pledge(held, request.binding, now):
                 granted.append((entry, held))
             else:
                 refused.append(entry)
-        out: Out = [SendPledges(sender, tuple(granted), request.binding)] if granted else []
+        out: Out = []
+        if granted:
+            out.append(SendPledges(sender, tuple(granted), request.binding))
         if refused:
             out.append(Send(sender, Pledged(b"".join(refused), granted=False), LINK))
         return out
 
-    def _stand_in_for(self, entry: bytes, is_exact: bool) -> Record | None:
+    def _own_stand_in(self, entry: bytes, is_exact: bool) -> Record | None:
         """Return the copy that we could pledge for the version that an entry names; None if we have none.
 
         Without `is_exact`, that is our newest copy, if it is this version or a later state of the same file.
         With `is_exact`, it is this very version, unless we are about to drop it. For a database, our
         *extract* will do too: a file with the rows of that version which our later version lacks.
         """
-        if is_exact:
-            return (
-                self._versions.stays(entry)
-                or self._placement.own_extract(entry)
-                or self._of_last_whole_save(entry)
-            )
-        held = self._placement.held_version(entry)
-        return None if held is None or _is_later_epoch(held, entry) else held
+        if not is_exact:
+            newest = self._placement.held_version(entry)
+            if newest is None or _was_recreated_since(newest, entry):
+                return None
+            return newest
+        same_version = self._versions.stays(entry)
+        if same_version is not None:
+            return same_version
+        extract = self._placement.own_extract(entry)
+        if extract is not None:
+            return extract
+        return self._version_in_last_whole_save(entry)
 
-    def _of_last_whole_save(self, entry: bytes) -> Record | None:
+    def _version_in_last_whole_save(self, entry: bytes) -> Record | None:
         """Return the overwritten version that an entry names, if the last complete checkpoint needs it.
 
         A trainer vanished after it sent a new `model`, but not its `optimizer`. The previous `model` then
         stays, as the one that fits the only `optimizer`. So we can pledge it.
         """
-        previous = self._versions.previous_versions() if self._placement.fallbacks else ()
-        named = (record for record in previous if entry_of(record) == entry)
-        return next(filter(self._placement.is_of_last_whole_save, named), None)
+        if not self._placement.fallbacks:
+            return None
+        for previous in self._versions.previous_versions():
+            if entry_of(previous) == entry and self._placement.is_of_last_whole_save(previous):
+                return previous
+        return None
 
-    def _continuing(self, theirs: Record) -> Record | None:
+    def _continuation_of(self, theirs: Record) -> Record | None:
         """Return our oldest version that is later than `theirs`, if it has all the data of `theirs`.
 
         The requester's record, `theirs`, is not verified: a false one can only mislead the requester.
         """
         visible = self._versions.visible(theirs.key)
-        kept = [*self._versions.predecessors_of(theirs.key), *filter(None, [visible])]
-        later = min(
-            (held for held in kept if held.sequence > theirs.sequence),
-            key=lambda held: held.sequence,
-            default=None,
-        )
-        return later if later is not None and descent(theirs, later) is Descent.CONTINUES else None
+        kept = list(self._versions.predecessors_of(theirs.key))
+        if visible is not None:
+            kept.append(visible)
+        later = [held for held in kept if held.sequence > theirs.sequence]
+        if not later:
+            return None
+        nearest = min(later, key=lambda held: held.sequence)
+        if descent(theirs, nearest) is not Descent.CONTINUES:
+            return None
+        return nearest
 
-    def _pledge(self, held: Record, is_binding: bool, now: float) -> bool:
+    def _try_pledge(self, held: Record, is_binding: bool, now: float) -> bool:
         """Try to pledge a copy, and return whether that is granted. One that is about to go is refused.
 
         Without `is_binding` we promise nothing, and only confirm that the copy is here now.
         """
         eviction = self._leaving.get(entry_of(held))
-        if eviction is not None and eviction.after_us:
+        if eviction is not None and eviction.passes_share_on:
             del self._leaving[entry_of(held)]  # Others rely on our share, so we stay its keeper.
         if self._rules.is_leaving or self._is_evicting(held, now) or self._is_offloading(held):
             return False
-        return not is_binding or self._guard.pledge(held, now + self._settings.pledge, now)
+        if not is_binding:
+            return True
+        return self._guard.pledge(held, now + self._settings.pledge, now)
 
     def _is_offloading(self, held: Record) -> bool:
         """Return whether our copy is still the user's file, which `offload` is about to delete.
@@ -544,29 +664,41 @@ class Eviction:
         """Count a pledge for the evictions that requested it; return the removals that are now allowed."""
         out: Out = []
         for eviction in self._leaving.values():
-            if eviction.asked.get(sender) == entry and now < eviction.until:
-                eviction.pledged[sender] = None
-                removal = replace(eviction.removal, holders=tuple(eviction.pledged))
-                if eviction.needs_enrolled and not self._has_enrolled_keeper(removal.record, removal.holders):
-                    continue
-                out += [] if self._guard.obstacle(removal, now) else [removal]
+            if eviction.asked.get(sender) != entry or now >= eviction.until:
+                continue
+            eviction.pledged[sender] = None
+            removal = replace(eviction.removal, holders=tuple(eviction.pledged))
+            if eviction.needs_enrolled and not self._has_enrolled_keeper(removal.record, removal.holders):
+                continue
+            if not self._guard.obstacle(removal, now):
+                out.append(removal)
         return out
 
 
-def _is_later_epoch(held: Record, entry: bytes) -> bool:
+def _was_recreated_since(held: Record, entry: bytes) -> bool:
     """Return whether our database was recreated after the version that an entry names, so may lack its rows.
 
     In a database's metadata, `EPOCH` is the sequence with which its file began. JSON Lines have text there.
     """
-    began = held.metadata.get(EPOCH)
-    return type(began) is int and version_of(entry)[0] < began
+    first_sequence = held.metadata.get(EPOCH)
+    if type(first_sequence) is not int:
+        return False
+    requested_sequence, _root = version_of(entry)
+    return requested_sequence < first_sequence
 
 
 def pledge_answers(effect: SendPledges, intact: Iterable[bool]) -> list[Effect]:
     """Return the messages for `effect`, given whether each of its copies is intact on disk."""
-    entries = {True: bytearray(), False: bytearray()}
-    for (entry, _), granted in zip(effect.copies, intact, strict=True):
-        entries[granted] += entry
-    return [
-        Send(effect.peer, Pledged(bytes(some), granted), LINK) for granted, some in entries.items() if some
-    ]
+    granted: list[bytes] = []
+    refused: list[bytes] = []
+    for (entry, _held), is_intact in zip(effect.copies, intact, strict=True):
+        if is_intact:
+            granted.append(entry)
+        else:
+            refused.append(entry)
+    answers: list[Effect] = []
+    if granted:
+        answers.append(Send(effect.peer, Pledged(b"".join(granted), granted=True), LINK))
+    if refused:
+        answers.append(Send(effect.peer, Pledged(b"".join(refused), granted=False), LINK))
+    return answers

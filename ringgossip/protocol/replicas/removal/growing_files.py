@@ -22,11 +22,11 @@ _MAX_PAUSE: Final = 43_200.0  # seconds after which a file no longer counts as g
 
 
 class _Growth(NamedTuple):
-    """A file's latest version, when a folder last lacked it, and for how long from then its replica stays."""
+    """The last change of a delivered file."""
 
-    record: Record
-    at: float
-    linger: float
+    record: Record  # its latest version
+    changed_at: float  # when a folder last lacked that version
+    linger: float  # seconds from then for which the replica stays
 
 
 class GrowingFiles:
@@ -51,28 +51,38 @@ class GrowingFiles:
         A version that begins the file, or that follows a clean-up, does not show that the file grows.
         """
         last = self._growth.get(record.key)
-        linger = 0.0 if last is None else last.linger
-        before = self._versions.visible(record.key) if last is None else last.record
-        if _has_grown(before, record):
-            pause = 0.0 if last is None else min(now - last.at, _MAX_PAUSE)
+        if last is None:
+            previous_version = self._versions.visible(record.key)
+            linger = 0.0
+            pause = 0.0
+        else:
+            previous_version = last.record
+            linger = last.linger
+            pause = min(now - last.changed_at, _MAX_PAUSE)
+        if _has_grown(previous_version, record):
             linger = max(self._min_linger, linger, 2 * pause)
         self._growth[record.key] = _Growth(record, now, linger)
 
     def forget_idle(self, now: float) -> None:
         """Forget the files that have not changed for so long that they no longer count as growing."""
-        recent = self._growth.items()
-        self._growth = {key: last for key, last in recent if now < last.at + max(last.linger, _MAX_PAUSE)}
+        self._growth = {
+            key: growth
+            for key, growth in self._growth.items()
+            if now < growth.changed_at + max(growth.linger, _MAX_PAUSE)
+        }
 
     def _is_growing(self, record: Record, now: float) -> bool:
         """Return whether a copy is the newest one here of a file that is expected to grow again."""
         if self._versions.visible(record.key) != record:
             return False
-        if (last := self._growth.get(record.key)) is not None:
-            return now < last.at + last.linger
+        growth = self._growth.get(record.key)
+        if growth is not None:
+            return now < growth.changed_at + growth.linger
         # We have restarted since its last change, so only the record shows that it grew.
         is_delivered = any(rule.matches(record.kind, record.name) for rule in self._rules.settings.deliver)
         age = self._clock.wall(now) - record.life.published_at / 1000
-        return is_delivered and record.is_routine and 0 <= age < self._min_linger
+        is_recent = 0 <= age < self._min_linger
+        return is_delivered and record.is_routine and is_recent
 
     def keeps_replica(self, record: Record, now: float) -> bool:
         """Return whether a copy that exceeds `keep:` stays, because it grows and the disk still receives."""
@@ -93,7 +103,7 @@ class GrowingFiles:
         return descent(evicted, record).is_same_file
 
     def disk_measured(self) -> list[Record]:
-        """Return the newest versions of the postponed files that may be downloaded again.
+        """Stop postponing the files that fit again, and return their newest versions for download.
 
         Together they leave the disk below the level at which it resumes, so they can grow for a while.
         """
@@ -103,11 +113,13 @@ class GrowingFiles:
         for key in list(self._postponed):
             newest = self._catalog.get(key)
             if newest is None or self._catalog.unlisted(newest) or not self.is_postponed(newest):
-                del self._postponed[key]
-            elif not self._rules.settings.keep or not self._rules.is_crowded(reserved + newest.size):
-                del self._postponed[key]
-                reserved += newest.size
-                released.append(newest)
+                del self._postponed[key]  # The file has ended, is here again, or was begun again.
+                continue
+            if self._rules.settings.keep and self._rules.is_crowded(reserved + newest.size):
+                continue  # It still has to wait for room.
+            del self._postponed[key]
+            reserved += newest.size
+            released.append(newest)
         self._returning += released
         return released
 

@@ -5,13 +5,13 @@ such races, rules and commands only propose a removal (`RemoveCopy`). The guard 
 it is carried out. A proposer may also ask beforehand.
 
 A removal has a *cause*, such as expiry. A copy has *claims*: reasons to keep it, such as a pin. The copy is
-removed only if the cause may override each claim (`holdings/claims.py` has that table), and the cause is still true
-(`Guard._unmet` has that one). Most causes rest on one of two facts:
+removed only if the cause may override each claim (`holdings/claims.py` has that table), and the cause is
+still true (`Guard._unmet_condition` has that one). Most causes rest on one of two facts:
 
 - The artifact has *ended*, or is *unlisted*: it has expired, was withdrawn, or its author was retired.
 - Other holders have *pledged* their copies: promised to keep them for ten minutes, so that we can remove
-  ours. `holdings/required_copies.py` says how many must, and when one must be *lasting*: not ephemeral like a spot instance.
-  The *bucket*, the cluster's optional object storage, can count as a copy too.
+  ours. `holdings/required_copies.py` says how many must, and when one must be *lasting*: not ephemeral like a
+  spot instance. The *bucket*, the cluster's optional object storage, can count as a copy too.
 
 An artifact's newest complete version on this node is its *visible* one. An older version may still have data
 that must not be lost. If a user deletes rows (*games*) from a database, the version before stays as a
@@ -78,7 +78,14 @@ LACKS_HOLDERS: Final = (
 
 def obstacle_text(obstacle: Obstacle) -> str:
     """Return an obstacle as a clause for people. No code may compare it."""
-    return claims_text(obstacle) if isinstance(obstacle, Claim) else obstacle.value
+    if isinstance(obstacle, Claim):
+        return claims_text(obstacle)
+    return obstacle.value
+
+
+def _require(condition: bool, *, otherwise: Unmet) -> Unmet | None:
+    """Return None if a cause's condition holds, and `otherwise` if it does not."""
+    return None if condition else otherwise
 
 
 class Guard:
@@ -116,14 +123,20 @@ class Guard:
 
     def pledge(self, record: Record, until: float, now: float) -> bool:
         """Promise to keep a copy; return False if too many promises are open."""
-        pledges = self._pledges
-        pledges.pop(entry_of(record), None)
-        while pledges and next(iter(pledges.values())) <= now:
-            del pledges[next(iter(pledges))]
-        if len(pledges) >= _MAX_PLEDGES:
+        entry = entry_of(record)
+        self._pledges.pop(entry, None)  # A renewed pledge moves to the end, which keeps the order of expiry.
+        self._forget_expired_pledges(now)
+        if len(self._pledges) >= _MAX_PLEDGES:
             return False
-        pledges[entry_of(record)] = until
+        self._pledges[entry] = until
         return True
+
+    def _forget_expired_pledges(self, now: float) -> None:
+        while self._pledges:
+            earliest = next(iter(self._pledges))
+            if self._pledges[earliest] > now:
+                return
+            del self._pledges[earliest]
 
     def end_pledge(self, record: Record) -> None:
         """Forget our pledge of a copy, because a removal has overridden it."""
@@ -146,14 +159,15 @@ class Guard:
             (Claim.OFFLOADED, self._is_offloaded(record)),
             (Claim.RENAMED, self._is_history_of_renamed(record)),
             (Claim.LAST_OF_SERIES, self._last_checkpoints.is_last_of_series(record)),
-            (Claim.SIDECARS, self._describes_held_file(record)),
+            (Claim.SIDECARS, self._is_sidecar_of_held_file(record)),
             (Claim.PLEDGED, self.is_pledged(record, now)),
             (Claim.PULLED, self._versions.is_pulled(record) or self._is_being_signed(record)),
             (Claim.UNDELIVERED, self._awaits_delivery(record)),
             (Claim.UNCOLLECTED, self._awaits_collector(record)),
             (Claim.UNCOMPARED, is_visible and self._needs_successor(record.key)),
             (Claim.EARLIER_ARRIVING, self._versions.awaits_earlier(record)),
-            (Claim.SET_ASIDE, self._is_set_aside(record.key) if is_visible else self._is_recalled(record)),
+            (Claim.SET_ASIDE, is_visible and self._is_set_aside(record.key)),
+            (Claim.SET_ASIDE, not is_visible and self._is_requested_after_deletion(record)),
         ):
             if applies:
                 claims |= claim
@@ -161,14 +175,17 @@ class Guard:
 
     def is_pledged(self, record: Record, now: float) -> bool:
         """Return whether another node relies on this copy."""
-        return self._pledges.get(entry_of(record), now) > now
+        until = self._pledges.get(entry_of(record))
+        return until is not None and now < until
 
-    def _is_recalled(self, record: Record) -> bool:
+    def _is_requested_after_deletion(self, record: Record) -> bool:
         """Return whether a user has just requested this old version of a file deleted from a mirror.
 
         A mirror is a shared folder whose deletions are replicated. `rollback` can undo such a deletion.
         """
-        newest = self._catalog.get(record.key) if self._versions.is_leased(record) else None
+        if not self._versions.is_leased(record):
+            return False
+        newest = self._catalog.get(record.key)
         return newest is not None and self._catalog.has_ended_with_history(newest)
 
     def _is_republished_by_us(self, record: Record) -> bool:
@@ -180,8 +197,11 @@ class Guard:
         if not KINDS[record.kind].has_games or self._endings.ended(record) is not Unlisted.RETIRED:
             return False
         names = (f"{record.origin}/{record.name}", f"{record.origin}/{record.sequence}/{record.name}")
-        ours = (self._catalog.get(record.key._replace(origin=self._name, name=name)) for name in names)
-        return any(kept is not None and not self._catalog.unlisted(kept) for kept in ours)
+        for name in names:
+            republished = self._catalog.get(ArtifactKey(record.kind, self._name, name))
+            if republished is not None and not self._catalog.unlisted(republished):
+                return True
+        return False
 
     def _is_extract_of_listed(self, record: Record) -> bool:
         """Return whether a copy is an extract that has ended only because its holder was retired.
@@ -206,18 +226,20 @@ class Guard:
         newest = self._catalog.get(record.key)
         return newest is not None and self._catalog.is_renamed(newest)
 
-    def _describes_held_file(self, record: Record) -> bool:
+    def _is_sidecar_of_held_file(self, record: Record) -> bool:
         """Return whether these are the expired sidecars of a checkpoint that is here, or still arriving.
 
         Sidecars are small files that accompany a checkpoint, published as one *bundle*. They stay with it if
         later checkpoints made them expire (`is_rotated_out`), but not if they expired by age.
         """
-        newest = self._catalog.get(record.key) if is_bundle(record) else None
+        if not is_bundle(record):
+            return False
+        newest = self._catalog.get(record.key)
         if newest is None or not self._catalog.is_rotated_out(newest):
             return False
-        subject = record.key._replace(name=subject_of(record.name))
-        is_arriving = any(partial.key == subject for partial, _ in self._inventory.partial.values())
-        return is_arriving or self._versions.visible(subject) is not None
+        checkpoint = record.key._replace(name=subject_of(record.name))
+        is_arriving = any(partial.key == checkpoint for partial, _ in self._inventory.partial.values())
+        return is_arriving or self._versions.visible(checkpoint) is not None
 
     def _awaits_delivery(self, record: Record) -> bool:
         """Return whether a `deliver:` folder still needs this copy of a listed artifact.
@@ -229,11 +251,14 @@ class Guard:
 
     def _awaits_collector(self, record: Record) -> bool:
         """Return whether this node merges databases (`collect:`), and has yet to read this listed one."""
-        if not self._rules.settings.collects or not KINDS[record.kind].has_games or record in self._collected:
+        if not self._rules.settings.collects:
             return False
-        return not (
-            record.is_jsonl or self._catalog.is_unlisted(record.key) or self._catalog.unlisted(record)
-        )
+        if not KINDS[record.kind].has_games or record.is_jsonl:
+            return False  # The collector reads only databases.
+        if record in self._collected:
+            return False
+        has_ended = self._catalog.is_unlisted(record.key) or self._catalog.unlisted(record)
+        return not has_ended
 
     # --- whether it may go ------------------------------------------------------------------------
 
@@ -246,13 +271,16 @@ class Guard:
         if not self._inventory.holds(removal.record):
             return Unmet.NOT_HERE
         claims = self.claims(removal.record, now)
-        return blocking(claims, removal.cause) or self._unmet(removal, claims)
+        blocking_claims = blocking(claims, removal.cause)
+        if blocking_claims:
+            return blocking_claims
+        return self._unmet_condition(removal, claims)
 
     def is_superseded(self, record: Record, now: float) -> bool:
         """Return whether nothing keeps a version any more."""
         return not self.obstacle(RemoveCopy(record, Cause.SUPERSEDED, "it is superseded"), now)
 
-    def _unmet(self, removal: RemoveCopy, claims: Claim) -> Unmet | None:
+    def _unmet_condition(self, removal: RemoveCopy, claims: Claim) -> Unmet | None:
         """Return why the cause of a removal is not true; None if it is true.
 
         | cause | is true if |
@@ -271,38 +299,52 @@ class Guard:
         | `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
         | `UNDO_OVER` | it is the previous version of a model, or has expired (`history/undo_copies.py`) |
         """
-        record, endings = removal.record, self._endings
+        record = removal.record
         match removal.cause:
             case Cause.SUPERSEDED:
                 return None
             case Cause.EXPIRED:
-                return None if endings.is_surely_expired(record) else Unmet.LISTED
+                return _require(self._endings.is_surely_expired(record), otherwise=Unmet.LISTED)
             case Cause.OUTLIVED:
-                return None if endings.is_outlived(record) else Unmet.LISTED
-            case Cause.GC if endings.ended(record) not in (Unlisted.NO, SUPERSEDED):
-                return self._missing_pledges(Purpose.RELEASE, removal)
+                return _require(self._endings.is_outlived(record), otherwise=Unmet.LISTED)
             case Cause.GC | Cause.FORCED_GC:
-                return None if endings.ended(record) else Unmet.LISTED
+                return self._missing_for_gc(removal)
             case Cause.KEEP:
                 return self.missing_for_keep(removal)
-            case Cause.SURPLUS | Cause.NO_ROOM if not self.is_held_for_others(record):
-                return Unmet.WANTED_HERE
-            case Cause.SURPLUS | Cause.NO_ROOM if self._rules.is_outranked_for(self._rules.me, record):
-                return self._missing_for_outranked(removal)
-            case Cause.SURPLUS:
-                return self._missing_for_eviction(Purpose.SURPLUS, removal)
-            case Cause.NO_ROOM if Claim.OTHERS_GAMES not in claims and self._is_of_retired_node(record):
-                return None  # No node wants it any more, so none could pledge it once `gc` has run there.
-            case Cause.NO_ROOM:
-                return self._missing_for_eviction(Purpose.NO_ROOM, removal)
+            case Cause.SURPLUS | Cause.NO_ROOM:
+                return self._missing_for_unwanted_copy(removal, claims)
             case Cause.SOURCE_DELETED:
                 return self._missing_for_deleted_source(removal)
             case Cause.ROTATED:
-                return None if self._versions.is_ours(record) else Unmet.NOT_OURS
+                return _require(self._versions.is_ours(record), otherwise=Unmet.NOT_OURS)
             case Cause.REDUNDANT:
-                return None if self._is_still_contained(removal) else Unmet.NOT_CONTAINED
+                return _require(self._is_still_contained(removal), otherwise=Unmet.NOT_CONTAINED)
             case Cause.UNDO_OVER:
-                return None if Claim.UNDO in claims or endings.is_surely_expired(record) else Unmet.LISTED
+                if Claim.UNDO in claims:
+                    return None
+                return _require(self._endings.is_surely_expired(record), otherwise=Unmet.LISTED)
+
+    def _missing_for_gc(self, removal: RemoveCopy) -> Unmet | None:
+        """Return why `gc`, with or without `--force`, may not remove a copy; None if it may."""
+        ending = self._endings.ended(removal.record)
+        if not ending:
+            return Unmet.LISTED
+        if removal.cause is Cause.FORCED_GC or ending == SUPERSEDED:
+            return None
+        return self._missing_pledges(Purpose.RELEASE, removal)
+
+    def _missing_for_unwanted_copy(self, removal: RemoveCopy, claims: Claim) -> Unmet | None:
+        """Return why a copy may not go as `SURPLUS` or for `NO_ROOM`; None if it may."""
+        record = removal.record
+        if not self.is_held_for_others(record):
+            return Unmet.WANTED_HERE
+        if self._rules.is_outranked_for(self._rules.me, record):
+            return self._missing_for_outranked(removal)
+        if removal.cause is Cause.SURPLUS:
+            return self._missing_for_eviction(Purpose.SURPLUS, removal)
+        if Claim.OTHERS_GAMES not in claims and self._is_of_retired_node(record):
+            return None  # No node wants it any more, so none could pledge it once `gc` has run there.
+        return self._missing_for_eviction(Purpose.NO_ROOM, removal)
 
     def _is_still_contained(self, removal: RemoveCopy) -> bool:
         """Return whether the versions in which a comparison found a predecessor's rows can be relied on.
@@ -310,8 +352,9 @@ class Guard:
         A comparison of large files takes a while. Meanwhile one of those versions (`removal.within`) may have
         been removed or withdrawn, or been replaced by one that lacks some of the rows.
         """
-        record, (newest, *others) = removal.record, removal.within
-        if self._versions.is_comparison_stale(record, newest):
+        predecessor = removal.record
+        newest, *others = removal.within
+        if self._versions.is_comparison_stale(predecessor, newest):
             return False
         if not self._inventory.holds(newest):
             # A database in use is often superseded during the comparison, by a version that has its games.
@@ -319,7 +362,7 @@ class Guard:
             if visible is None or descent(newest, visible).may_lack_data:
                 return False
             newest = visible
-        return all(self.can_stand_in(held, record) for held in (newest, *others))
+        return all(self.can_stand_in(held, predecessor) for held in (newest, *others))
 
     def can_stand_in(self, held: Record, predecessor: Record) -> bool:
         """Return whether we may rely on `held` to keep the rows that it shares with a predecessor.
@@ -330,8 +373,9 @@ class Guard:
         """
         if not self._inventory.holds(held):
             return False
-        end_together = held.key == predecessor.key and bool(self._endings.ended(predecessor))
-        return end_together or not self._endings.ended(held)
+        if held.key == predecessor.key and self._endings.ended(predecessor):
+            return True
+        return not self._endings.ended(held)
 
     def is_held_for_others(self, record: Record) -> bool:
         """Return whether we hold a copy only for the cluster's sake, and no user or rule here wants it.
@@ -344,8 +388,12 @@ class Guard:
             return True
         if not KINDS[record.kind].has_games or not self._versions.is_ours(record):
             return False
-        life = (self._catalog.get(record.key) or record).life
-        if self._rules.takes(record) or self._versions.is_leased(record) or life.pinned or life.versions > 1:
+        newest = self._catalog.get(record.key) or record
+        if self._rules.takes(record):
+            return False  # This node wants the deleted games.
+        if self._versions.is_leased(record):
+            return False  # A program has just requested this version.
+        if newest.life.pinned or newest.life.versions > 1:
             return False
         return self._versions.is_predecessor(record) and record not in self._inventory.retained
 
@@ -357,10 +405,9 @@ class Guard:
 
     def missing_for_keep(self, removal: RemoveCopy) -> Unmet | None:
         """Return why `removal.holders` are not enough for `keep:`, whatever claims our copy has."""
-        has_games = KINDS[removal.record.kind].has_games
-        return self._missing_for_eviction(
-            Purpose.EVICTION_OF_GAMES if has_games else Purpose.EVICTION, removal
-        )
+        if KINDS[removal.record.kind].has_games:
+            return self._missing_for_eviction(Purpose.EVICTION_OF_GAMES, removal)
+        return self._missing_for_eviction(Purpose.EVICTION, removal)
 
     def _missing_for_eviction(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
         """Return why the copies elsewhere are not enough for us to evict ours; None if they are.
@@ -376,7 +423,9 @@ class Guard:
         if missing in (Unmet.NO_HOLDER, Unmet.TOO_FEW):
             return missing
         staying = [holder.peer for holder in self._placement.staying(removal.holders)]
-        return Unmet.LAST_OUTSIDE if self._placement.is_last_outside(record, staying) else missing
+        if self._placement.is_last_outside(record, staying):
+            return Unmet.LAST_OUTSIDE
+        return missing
 
     def has_later_step_back(self, record: Record) -> bool:
         """Return whether a version is outranked here by a winner that we have, and by one to go back to.
@@ -386,8 +435,10 @@ class Guard:
         """
         if not self._rules.is_outranked_for(self._rules.me, record):
             return False
-        winner, *step_back = self._rules.ranking.leading(record)
-        return bool(step_back) and is_older(record, step_back[0]) and self._is_readable(winner)
+        winner, *runners_up = self._rules.ranking.leading(record)
+        if not runners_up:
+            return False
+        return is_older(record, runners_up[0]) and self._is_readable(winner)
 
     def _missing_for_outranked(self, removal: RemoveCopy) -> Unmet | None:
         """Return why we must keep a version that other authors have outranked; None if we need not.
@@ -399,19 +450,29 @@ class Guard:
         replica on another enrolled node, or in a trusted bucket. The author's copy is no replica: its user
         may delete that file.
         """
-        record, is_forced = removal.record, removal.cause is Cause.NO_ROOM
-        if missing := self._missing_for_eviction(Purpose.EVICTION if is_forced else Purpose.SURPLUS, removal):
+        record = removal.record
+        is_disk_full = removal.cause is Cause.NO_ROOM
+        purpose = Purpose.EVICTION if is_disk_full else Purpose.SURPLUS
+        missing = self._missing_for_eviction(purpose, removal)
+        if missing is not None:
             return missing
+
         enrolled = (holder for holder in self._placement.staying(removal.holders) if holder.enrolled)
-        is_trusted = are_enough(Purpose.TRUST, self._placement.with_bucket(record, enrolled))
-        if self._rules.myself().enrolled and not is_trusted:
+        has_trusted_copy = are_enough(Purpose.TRUST, self._placement.with_bucket(record, enrolled))
+        if self._rules.myself().enrolled and not has_trusted_copy:
             return Unmet.ONLY_TOKEN_NODES
-        leading = self._rules.ranking.leading(record)
-        if not any(map(self._is_readable, leading if is_forced else leading[:1])):
+
+        replacements = self._rules.ranking.leading(record)
+        if not is_disk_full:
+            replacements = replacements[:1]  # Only the winner will do.
+        if not any(self._is_readable(replacement) for replacement in replacements):
             return Unmet.WINNER_MISSING
-        # Its undo copies would go with it, and may be the only step back. `history/undo_copies.py` decides about them first.
-        has_undo = any(Claim.UNDO in claims for claims in self._versions.claims(record.key).values())
-        return Unmet.WANTED_HERE if has_undo else None
+
+        # Its undo copies would go with it, and may be the only step back. `history/undo_copies.py` decides
+        # about them first.
+        if any(Claim.UNDO in claims for claims in self._versions.claims(record.key).values()):
+            return Unmet.WANTED_HERE
+        return None
 
     def _missing_for_deleted_source(self, removal: RemoveCopy) -> Unmet | None:
         """Return why we must keep our copy of a file that our user has deleted; None if we need not.
@@ -422,18 +483,21 @@ class Guard:
         if not self._placement.is_safe(removal.record):
             return Unmet.TOO_FEW
         changes_in_place = KINDS[removal.record.kind].live
-        return self._missing_pledges(Purpose.RELEASE if changes_in_place else Purpose.DELETED_FILE, removal)
+        if changes_in_place:
+            return self._missing_pledges(Purpose.RELEASE, removal)
+        return self._missing_pledges(Purpose.DELETED_FILE, removal)
 
     def _missing_pledges(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
         """Return why the pledged copies and the bucket's are not enough for `purpose`; None if they are."""
         record = removal.record
         holders = self._placement.staying(removal.holders)
-        match shortfall(
+        lack = shortfall(
             purpose,
             self._placement.with_bucket(record, holders),
             target=self._rules.settings.copies_of(record.kind),
             is_ephemeral=self._rules.myself().ephemeral,
-        ):
+        )
+        match lack:
             case Shortfall.TOO_FEW:
                 return Unmet.TOO_FEW if holders else Unmet.NO_HOLDER
             case Shortfall.ONLY_EPHEMERAL:
@@ -450,12 +514,14 @@ class Guard:
         be pinned, pledged or leased (recently requested by a program). If we write this kind to the bucket
         (`uploads`), the version must be there too.
         """
-        if self._versions.visible(record.key) != record or self.claims(record, now) & NEEDS_OWN_FILE:
+        if self._versions.visible(record.key) != record:
+            return False
+        if self.claims(record, now) & NEEDS_OWN_FILE:
             return False
         is_ours_to_upload = uploads and self._placement.bucket.takes(record.kind)
         if is_ours_to_upload and not self._placement.in_bucket(record) & READABLE_BUCKET:
             return False
-        return any(map(self._placement.is_lasting, self.other_holders(record)))
+        return any(self._placement.is_lasting(holder) for holder in self.other_holders(record))
 
     def overwrite_obstacle(self, key: ArtifactKey, now: float) -> str:
         """Return why the visible version's file must not be updated in place; empty if it may be.
@@ -463,19 +529,25 @@ class Guard:
         An update in place needs no room for a second copy, but destroys the old version. A pin, a pledge or a
         lease forbids that. The text is for people, in the form "cause; remedy".
         """
-        if (record := self._versions.visible(key)) is None:
+        record = self._versions.visible(key)
+        if record is None:
             return ""
         claims = self.claims(record, now) & NEEDS_OWN_FILE
         if Claim.PINNED in claims or record.life.pinned:
             return "it is pinned; unpin it, or free some space"
-        return f"{claims_text(claims)}; wait, or free some space" if claims else ""
+        if claims:
+            return f"{claims_text(claims)}; wait, or free some space"
+        return ""
 
     # --- what other nodes can stand in for --------------------------------------------------------
 
     def needs_exact(self, record: Record) -> bool:
         """Return whether only this very version, and no later one, can stand in for our copy."""
-        is_older = self._versions.visible(record.key) != record or self._versions.is_to_keep(record)
-        return is_older or record.life.offloaded or self._placement.is_irreplaceable(record)
+        if self._versions.visible(record.key) != record:
+            return True  # It is an older version, which we keep beside the visible one.
+        if self._versions.is_to_keep(record):
+            return True  # It is about to become such a version.
+        return record.life.offloaded or self._placement.is_irreplaceable(record)
 
     def irreplaceable(self) -> list[tuple[Record, Record]]:
         """Return (our copy, the artifact's newest record) for each copy with data that the newest may lack.
@@ -483,22 +555,24 @@ class Guard:
         We hold version 3 of a database, and version 4 has deleted some games. Copies of 4 on other nodes
         would not save those games if this machine were lost. Unlisted and outlived versions are left out.
         """
-        outdated = filter(self._placement.is_irreplaceable, self._versions.all_visible())
-        pairs = ((held, self._catalog.get(held.key)) for held in (*self._versions.predecessors(), *outdated))
-        return [
-            (record, newest)
-            for record, newest in pairs
-            if newest is not None
-            and not self._catalog.unlisted(newest)
-            and not self._endings.is_outlived(record)
-        ]
+        copies = list(self._versions.predecessors())
+        copies += [held for held in self._versions.all_visible() if self._placement.is_irreplaceable(held)]
+        pairs = []
+        for held in copies:
+            newest = self._catalog.get(held.key)
+            if newest is None or self._catalog.unlisted(newest):
+                continue
+            if not self._endings.is_outlived(held):
+                pairs.append((held, newest))
+        return pairs
 
     def other_holders(self, record: Record) -> list[PeerId]:
         """Return the living members on other disks, not leaving, known to have our copy's data."""
         # A damaged database is not visible until it is repaired, so `needs_exact` mistakes it for an older
         # version. A later version with its games can still stand in for it.
         awaits_repair = KINDS[record.kind].has_games and not self._inventory.holds(record)
-        stand_ins = self._placement.stand_ins(record, self.needs_exact(record) and not awaits_repair)
+        is_exact = self.needs_exact(record) and not awaits_repair
+        stand_ins = self._placement.stand_ins(record, is_exact)
         return [peer for peer, stand_in in stand_ins.items() if stand_in.is_known]
 
     # --- a user's file ----------------------------------------------------------------------------
@@ -510,13 +584,15 @@ class Guard:
         copies are not counted here.
         """
         newest = self._catalog.get(key)
-        if newest is not None and (why := self._catalog.unlisted(newest)):
-            return f"{key.text} is {why}, so no node would keep it: publish it again first"
-        if newest is not None and root not in (None, newest.root):
-            return (
-                f"{key.text} was rolled back to other content, so no node would verify this file: "
-                "offload it under another name with --name"
-            )
+        if newest is not None:
+            ending = self._catalog.unlisted(newest)
+            if ending:
+                return f"{key.text} is {ending}, so no node would keep it: publish it again first"
+            if root is not None and root != newest.root:
+                return (
+                    f"{key.text} was rolled back to other content, so no node would verify this file: "
+                    "offload it under another name with --name"
+                )
         if may_expire:
             remedy = "`ringgossip pin` it, or use --force"
             return f"{key.text} will expire, and then no copy would be left: {remedy}"

@@ -19,8 +19,8 @@ and for authors whose clock is ahead.
 
 An artifact's *visible* version is the newest complete one on this node. Its *current* version is the one to
 download: the catalog's newest or, if all its holders are gone, an older one. If none can be downloaded, the
-artifact is *lost* (`redundancy/lost_versions.py`). It has *ended*, or is *unlisted*, once it has expired, was withdrawn, or
-its author was retired (`holdings/ended_versions.py`).
+artifact is *lost* (`redundancy/lost_versions.py`). It has *ended*, or is *unlisted*, once it has expired,
+was withdrawn, or its author was retired (`holdings/ended_versions.py`).
 """
 
 from collections.abc import Iterable
@@ -33,15 +33,16 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, LimitsReached, Out
+from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.policy.wanting import wanted_kinds
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
 
-_TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
-# A claim is a reason to hold a copy (`holdings/claims.py`). A copy counts against `keep:` only if it has one of these.
-# An old version that stays only for `rollback`, or until a peer has finished downloading it, does not count.
-_COUNTED: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
+_CLOCK_TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead, or ours may go back
+# A claim is a reason to hold a copy (`holdings/claims.py`). A copy counts against `keep:` only if it has one
+# of these. An old version that stays only for `rollback`, or until a peer has downloaded it, does not count.
+_COUNTED_CLAIMS: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
 
 
 class _Windows(NamedTuple):
@@ -61,25 +62,23 @@ class KeepRules:
         self._timing = context.settings.replicas
         self._transfer = context.transfer
         self._clock = context.clock
-        # This node's whole replication policy (`policy/rules.py`), which decides what to download. A local
-        # variable `rules` is only a list of `keep:` entries.
-        self._rules = context.rules
+        self._rules = context.rules  # the whole replication policy, which decides what to download
         self._flags = context.flags
         self._versions = context.versions
         self._placement = context.placement
-        self._time = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
+        self._wall_ms = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
         # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
         self._first_seen: dict[ArtifactKey, dict[int, int]] = {}
         self._persisted: dict[ArtifactKey, int] = {}  # the first-seen times that are on disk; 0: none
         self._windows: dict[str, _Windows] = {}  # by kind
         self._built_for: object = None  # the settings on which they depend
         self._unsorted = Worklist[bytes]()  # key hashes that new windows still lack
-        self._has_postponed = False  # whether a download was skipped for that reason
-        self._reached: dict[str, None] = {}  # the kinds whose windows have overflowed
+        self._needs_rescan = False  # We may have skipped a download that the complete windows allow.
+        self._kinds_at_limit: dict[str, None] = {}  # the kinds whose windows have overflowed
         self._exceeding: dict[Record, None] = {}  # copies that have left their window since `take_exceeding`
         self._overtaken = Worklist[Record]()  # versions that have left it while they waited for download
-        # Caches the result of `kept_away`, which may have to scan many records.
-        self._away = Survey[dict[str, int]]()
+        # Caches the result of `_count_lacking`, which may have to scan many records.
+        self._lacking_counts = Survey[dict[str, int]]()
         self._due = NEVER
 
     # --- age ----------------------------------------------------------------------------------------
@@ -93,26 +92,39 @@ class KeepRules:
 
     def tick(self, now: float) -> None:
         """Read the clock and the settings, and bring the windows up to date with them."""
-        before, self._time = self._time, int(1000 * self._clock.wall(now))
-        rules, me = self._rules.settings.keep, self._rules.myself()
-        if not self._time or not (rules or self._windows):
+        previous_time = self._wall_ms
+        self._wall_ms = int(1000 * self._clock.wall(now))
+        keep_rules = self._rules.settings.keep
+        me = self._rules.myself()
+        if not self._wall_ms:
+            return  # The wall clock has not been read yet.
+        if not keep_rules and not self._windows:
             return
-        settings = rules, wanted_kinds(me), me.filters, self._rules.settings.deliver
-        if settings != self._built_for or self._time < before - _TOLERANCE:
+        settings = (keep_rules, wanted_kinds(me), me.filters, self._rules.settings.deliver)
+        has_clock_gone_back = self._wall_ms < previous_time - _CLOCK_TOLERANCE
+        if settings != self._built_for or has_clock_gone_back:
             self._built_for = settings
             self._rebuild(now)
-        for kind, (held, expected) in self._windows.items():
-            self._crossed(kind, held.advance(self._time), expected.advance(self._time), now)
+        for kind, windows in self._windows.items():
+            crossed_held = windows.held.advance(self._wall_ms)
+            crossed_expected = windows.expected.advance(self._wall_ms)
+            self._on_limit_crossed(kind, crossed_held, crossed_expected, now)
 
     def admitted(self, record: Record, now: float) -> None:
         """Handle another node's new record: note when we first saw it."""
         self.tick(now)
-        has_plausible_time = 0 < record.life.published_at <= self._time + _TOLERANCE
-        if not has_plausible_time:
-            held = self._placement.held_sequence(record.key)
-            known = self._first_seen.get(record.key, {})
-            older = {sequence: seen for sequence, seen in known.items() if sequence <= held}
-            self._first_seen[record.key] = older | {record.sequence: self._time}
+        if self._has_plausible_time(record):
+            return
+        # Forget the versions that this one has superseded before we downloaded them.
+        held_sequence = self._placement.held_sequence(record.key)
+        known = self._first_seen.get(record.key, {})
+        first_seen = {sequence: time for sequence, time in known.items() if sequence <= held_sequence}
+        first_seen[record.sequence] = self._wall_ms
+        self._first_seen[record.key] = first_seen
+
+    def _has_plausible_time(self, record: Record) -> bool:
+        """Return whether a record has a publication time, and that time is not in the future."""
+        return 0 < record.life.published_at <= self._wall_ms + _CLOCK_TOLERANCE
 
     def archived(self, key: ArtifactKey) -> None:
         """Forget the first-seen times of an ended artifact, whose record has moved from memory to disk."""
@@ -128,24 +140,29 @@ class KeepRules:
             self._first_seen.get(key, {}).pop(record.sequence, None)
         if self._versions.visible(key) is not None:
             return []
-        was_stored = self._persisted.pop(key, 0)
-        return [flag_rows.store_first_seen(key, 0)] if was_stored else []
+        stored_time = self._persisted.pop(key, 0)
+        if not stored_time:
+            return []
+        return [flag_rows.store_first_seen(key, 0)]
 
-    def _born(self, record: Record) -> int:
+    def _birth_time(self, record: Record) -> int:
         """Return the time from which a version ages, in Unix milliseconds.
 
         A version with neither a plausible publication time nor a first-seen time is noted as first seen now.
         """
-        published = record.life.published_at
-        seen = self._first_seen.get(record.key, {}).get(record.sequence)
-        if seen is None:
-            if 0 < published <= self._time + _TOLERANCE:
-                return published
-            seen = self._first_seen.setdefault(record.key, {})[record.sequence] = self._time
-        return min(published or seen, seen)
+        published_at = record.life.published_at
+        first_seen = self._first_seen.get(record.key, {}).get(record.sequence)
+        if first_seen is None:
+            if self._has_plausible_time(record):
+                return published_at
+            first_seen = self._wall_ms
+            self._first_seen.setdefault(record.key, {})[record.sequence] = first_seen
+        if not published_at:
+            return first_seen
+        return min(published_at, first_seen)
 
     def _dated(self, record: Record) -> Dated:
-        return Dated.of(record, self._born(record))
+        return Dated.of(record, self._birth_time(record))
 
     def persist(self) -> Out:
         """Store the first-seen times of the copies that `keep:` covers, and drop those that are outdated."""
@@ -153,17 +170,21 @@ class KeepRules:
         if not kinds:
             return []
         out: Out = []
-        for record in filter(None, map(self._versions.visible, [*self._first_seen, *self._persisted])):
-            if record.kind in kinds and record.origin != self._name:
-                seen = self._first_seen.get(record.key, {}).get(record.sequence, 0)
-                if seen != self._persisted.get(record.key, 0):
-                    self._persisted[record.key] = seen
-                    out.append(flag_rows.store_first_seen(record.key, seen))
+        for key in [*self._first_seen, *self._persisted]:
+            visible = self._versions.visible(key)
+            if visible is None:
+                continue
+            if visible.kind not in kinds or visible.origin == self._name:
+                continue
+            first_seen = self._first_seen.get(key, {}).get(visible.sequence, 0)
+            if first_seen != self._persisted.get(key, 0):
+                self._persisted[key] = first_seen
+                out.append(flag_rows.store_first_seen(key, first_seen))
         return out
 
     # --- the windows ----------------------------------------------------------------------------------
 
-    def _rules_of(self, kind: str) -> list[Keep]:
+    def _keep_rules_of(self, kind: str) -> list[Keep]:
         return [rule for rule in self._rules.settings.keep if rule.kind == kind]
 
     def _is_exempt(self, key: ArtifactKey) -> bool:
@@ -171,20 +192,25 @@ class KeepRules:
 
     def _rebuild(self, now: float) -> None:
         """Begin with empty windows, which are filled in batches."""
-        self._has_postponed |= bool(self._windows)  # The old ones may have excluded more.
-        self._windows, self._reached, self._unsorted = {}, {}, Worklist()
+        if self._windows:
+            self._needs_rescan = True  # The old windows may have excluded more.
+        self._windows = {}
+        self._kinds_at_limit = {}
+        self._unsorted = Worklist()
         for kind in dict.fromkeys(rule.kind for rule in self._rules.settings.keep):
-            rules = self._rules_of(kind)
-            self._windows[kind] = _Windows(Window(rules, self._time), Window(rules, self._time))
+            keep_rules = self._keep_rules_of(kind)
+            held = Window(keep_rules, self._wall_ms)
+            expected = Window(keep_rules, self._wall_ms)
+            self._windows[kind] = _Windows(held, expected)
             self._unsorted.extend(self._catalog.key_hashes(kind))
-        self._sort_next(now)
+        self._sort_next_batch(now)
         self._due = now
 
-    def _sort_next(self, now: float) -> None:
-        for record in filter(
-            None, map(self._catalog.in_memory, self._unsorted.take(self._timing.scan_batch))
-        ):
-            self.changed(record.key, now)
+    def _sort_next_batch(self, now: float) -> None:
+        for key_hash in self._unsorted.take(self._timing.scan_batch):
+            record = self._catalog.in_memory(key_hash)
+            if record is not None:
+                self.changed(record.key, now)
 
     def changed(self, key: ArtifactKey, now: float) -> None:
         """Update the windows after a change of an artifact's record, rank, pin, or copies here.
@@ -195,29 +221,52 @@ class KeepRules:
         Older versions kept next to a newer one (`name@sequence`) count like any other; otherwise one origin
         could fill every disk with them.
         """
-        if (windows := self._windows.get(key.kind)) is None:
+        windows = self._windows.get(key.kind)
+        if windows is None:
             return
-        held, expected = [], []
+        held: list[Dated] = []
+        expected: list[Dated] = []
         if not self._is_exempt(key):
-            counted = (record for record, claims in self._versions.claims(key).items() if claims & _COUNTED)
-            held = list(map(self._dated, counted))
-            if record := self._obtainable(key) or self._versions.visible(key):
-                expected = [version for version in held if version.record == record] or [self._dated(record)]
-        self._crossed(key.kind, windows.held.put(key, held), windows.expected.put(key, expected), now)
+            claims_by_copy = self._versions.claims(key)
+            held = [
+                self._dated(record) for record, claims in claims_by_copy.items() if claims & _COUNTED_CLAIMS
+            ]
+            expected = self._expected_after_download(key, held)
+        crossed_held = windows.held.put(key, held)
+        crossed_expected = windows.expected.put(key, expected)
+        self._on_limit_crossed(key.kind, crossed_held, crossed_expected, now)
 
-    def _obtainable(self, key: ArtifactKey) -> Record | None:
+    def _expected_after_download(self, key: ArtifactKey, held: list[Dated]) -> list[Dated]:
+        """Return a list of the one version that would be visible after all downloads; empty if none would."""
+        record = self._obtainable_version(key)
+        if record is None:
+            record = self._versions.visible(key)
+        if record is None:
+            return []
+        for version in held:
+            if version.record == record:
+                return [version]  # Both windows share the object.
+        return [self._dated(record)]
+
+    def _obtainable_version(self, key: ArtifactKey) -> Record | None:
         """Return an artifact's newest record if this node wants it, and it is neither ended nor lost."""
         newest = self._catalog.in_memory(key.hash)
-        if newest is None or self._catalog.unlisted(newest) or self._placement.current(newest) is None:
+        if newest is None or self._catalog.unlisted(newest):
             return None
+        if self._placement.current(newest) is None:
+            return None  # It is lost.
         # `takes` checks only our role, `want:`, filters and the rank. Unlike `wanting`, it ignores `keep:`,
         # so the windows do not depend on their own result.
-        return newest if self._rules.takes(newest) else None
+        if not self._rules.takes(newest):
+            return None
+        return newest
 
-    def _crossed(self, kind: str, held: list[Record], expected: list[Record], now: float) -> None:
+    def _on_limit_crossed(self, kind: str, held: list[Record], expected: list[Record], now: float) -> None:
         """Act on the versions that have entered or left the two windows of a kind."""
         windows = self._windows[kind]
-        self._exceeding |= {record: None for record in held if record in windows.held.beyond}
+        for record in held:
+            if record in windows.held.beyond:
+                self._exceeding[record] = None
         for record in expected:
             if record not in windows.expected.beyond:
                 # It fits again, as when newer versions have ended or are lost. Have the policy decide anew
@@ -226,25 +275,42 @@ class KeepRules:
             elif self._transfer.wanted(record.key) == record:
                 self._overtaken.add(record)
                 self._due = min(self._due, now)
-        if kind not in self._reached and (windows.held.beyond or windows.expected.beyond):
-            self._reached[kind] = None
+        if kind not in self._kinds_at_limit and (windows.held.beyond or windows.expected.beyond):
+            self._kinds_at_limit[kind] = None
             self._due = min(self._due, now)
 
     def wake(self, now: float) -> Out:
         """Fill new windows, announce the limits that are reached, and drop needless downloads."""
         if now < self._due:
             return []
-        self._sort_next(now)
-        out: Out = []
-        for record in filter(self._is_needless, self._overtaken.take(self._timing.scan_batch)):
-            # Cancel it only if it still waits. A download that has reserved its disk space continues.
-            out += self._transfer.unwant(record.key, now, running=False)
-        self._due = now + self._timing.scan_pause if self._unsorted or self._overtaken else NEVER
-        if self._has_postponed and not self._unsorted:
-            self._has_postponed = False
+        self._sort_next_batch(now)
+        out = self._cancel_needless_downloads(now)
+        if self._unsorted or self._overtaken:
+            self._due = now + self._timing.scan_pause
+        else:
+            self._due = NEVER
+        if self._needs_rescan and not self._unsorted:
+            self._needs_rescan = False
             self._rules.rescan(now)  # The windows are complete: reconsider the downloads that we skipped.
-        kinds = tuple(sorted({*self._reached, *(self._rules.limited_kinds if self._unsorted else ())}))
-        return out if kinds == self._rules.limited_kinds else [*out, LimitsReached(kinds)]
+        kinds = self._kinds_to_announce()
+        if kinds != self._rules.limited_kinds:
+            out.append(LimitsReached(kinds))
+        return out
+
+    def _kinds_to_announce(self) -> tuple[str, ...]:
+        """Return the kinds whose limits we announce as reached."""
+        kinds = set(self._kinds_at_limit)
+        if self._unsorted:
+            kinds.update(self._rules.limited_kinds)  # The new windows may yet overflow: take nothing back.
+        return tuple(sorted(kinds))
+
+    def _cancel_needless_downloads(self, now: float) -> Out:
+        out: Out = []
+        for record in self._overtaken.take(self._timing.scan_batch):
+            if self._is_needless(record):
+                # Cancel it only if it still waits. A download that has reserved its disk space continues.
+                out += self._transfer.unwant(record.key, now, running=False)
+        return out
 
     def _is_needless(self, record: Record) -> bool:
         """Return whether a waiting download is beyond `keep:` by now, and has enough copies without ours.
@@ -257,7 +323,8 @@ class KeepRules:
             return False
         # `wanting` is the policy's final decision. Its refusal has the code "evicted" if `keep:` excludes the
         # version or we have evicted it before, and neither a user nor `deliver:` needs it.
-        return getattr(self._rules.wanting(record), "code", "") == "evicted"
+        verdict = self._rules.wanting(record)
+        return isinstance(verdict, No) and verdict.code == "evicted"
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
@@ -267,27 +334,36 @@ class KeepRules:
 
     def take_exceeding(self) -> list[Record]:
         """Return the copies that have come to exceed the rules since the last call."""
-        exceeding, self._exceeding = self._exceeding, {}
-        return list(exceeding)
+        exceeding = list(self._exceeding)
+        self._exceeding = {}
+        return exceeding
 
     def reason_to_evict(self, record: Record) -> str:
         """Return which limit a copy exceeds, for people; empty if the rules keep it."""
         windows = self._windows.get(record.kind)
-        return windows.held.reason(record) if windows and record in windows.held.beyond else ""
+        if windows is None or record not in windows.held.beyond:
+            return ""
+        return windows.held.reason(record)
 
     def is_exceeded_by(self, kind: str, records: Iterable[Record]) -> bool:
         """Return whether the rules of a kind would not keep all of `records`."""
-        if not (rules := self._rules_of(kind)):
+        keep_rules = self._keep_rules_of(kind)
+        if not keep_rules:
             return False
-        window, by_key = Window(rules, self._time), dict[ArtifactKey, list[Dated]]()
+        window = Window(keep_rules, self._wall_ms)
+        by_key: dict[ArtifactKey, list[Dated]] = {}
         for record in records:
             if record.kind == kind and not self._is_exempt(record.key):
                 by_key.setdefault(record.key, []).append(self._dated(record))
-        return any(window.put(key, versions) for key, versions in by_key.items())
+        for key, versions in by_key.items():
+            pushed_out = window.put(key, versions)
+            if pushed_out:
+                return True
+        return False
 
     def skip_if_evictable(self, record: Record) -> bool:
         """Skip a version that we lack, and return True, if `keep:` would evict it as soon as it arrived."""
-        if not self._rules_of(record.kind) or self._is_exempt(record.key):
+        if not self._keep_rules_of(record.kind) or self._is_exempt(record.key):
             return False
         if self._growing.is_postponed(record):
             return True
@@ -295,7 +371,8 @@ class KeepRules:
             # `collect:` must read each database once, to merge it. Its eviction is remembered after that.
             return False
         if self._unsorted or record.kind not in self._windows:
-            self._has_postponed = True
+            # We cannot tell until the windows are filled. `wake` then has the version reconsidered.
+            self._needs_rescan = True
             return True
         window = self._windows[record.kind].expected
         return record in window.beyond or window.excludes(self._dated(record))
@@ -305,11 +382,16 @@ class KeepRules:
 
         The result may be slightly stale: it is cached for a time that grows with the records to scan.
         """
-        beyond = {kind: windows.expected.beyond for kind, windows in self._windows.items()}
-        visible = self._versions.visible
-        return self._away.get(
-            lambda: {kind: sum(visible(record.key) is None for record in beyond[kind]) for kind in beyond},
-            count=sum(map(len, beyond.values())),
+        return self._lacking_counts.get(
+            self._count_lacking,
+            count=sum(len(windows.expected.beyond) for windows in self._windows.values()),
             now=now,
             situation=self._built_for,  # A change of the settings invalidates the cache at once.
         )
+
+    def _count_lacking(self) -> dict[str, int]:
+        counts = {}
+        for kind, windows in self._windows.items():
+            beyond = windows.expected.beyond
+            counts[kind] = sum(1 for record in beyond if self._versions.visible(record.key) is None)
+        return counts

@@ -5,8 +5,8 @@ window, which takes a binary search, and no new sort.
 """
 
 import math
-from bisect import bisect_left, insort
-from collections.abc import Sequence
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from ringgossip._base.text import bytes_text, seconds_text
@@ -34,24 +34,36 @@ class Dated:
     record: Record
     born: int  # It ages from then.
     time: int  # by which its author orders its checkpoints, but no later than `born`
-    counts: bool
+    counts: bool  # toward the N of `newest: N`
 
     @classmethod
     def of(cls, record: Record, born: int) -> "Dated":
-        author_time = position(record)[0]  # 0 if unknown; later than `born` if the author's clock is ahead
-        return cls(record, born, min(born, author_time or born), counts_toward_newest(record))
+        """Place a version in the order of eviction, given the time from which it ages."""
+        author_time = position(record)[0]  # 0 if unknown
+        if author_time:
+            time = min(born, author_time)  # The author's clock may be ahead.
+        else:
+            time = born
+        return cls(record, born, time, counts_toward_newest(record))
 
     def _tie_breaker(self) -> tuple[Position, int, str, bytes]:
         return position(self.record), self.record.sequence, self.record.origin, self.record.hash
 
     def __lt__(self, other: "Dated") -> bool:
-        if self.time != other.time or self is other:
+        if self.time != other.time:
             return self.time < other.time
+        if self is other:
+            return False  # A binary search meets the version itself, which needs no tie breaker.
         return self._tie_breaker() < other._tie_breaker()
 
 
-def _birth(version: Dated) -> tuple[int, bytes]:
+def _birth_order(version: Dated) -> tuple[int, bytes]:
     return version.born, version.record.hash
+
+
+def _strictest(limits: Iterable[float | None]) -> float:
+    """Return the lowest of the limits that are set; infinity if none is."""
+    return min((limit for limit in limits if limit is not None), default=math.inf)
 
 
 class Window:
@@ -63,15 +75,16 @@ class Window:
 
     def __init__(self, rules: Sequence[Keep], time: int) -> None:
         self._kind = rules[0].kind
-        self._max_count = min((rule.newest for rule in rules if rule.newest is not None), default=math.inf)
-        self._max_bytes = min((rule.bytes for rule in rules if rule.bytes is not None), default=math.inf)
-        self._seconds = min((rule.seconds for rule in rules if rule.seconds is not None), default=math.inf)
-        self._too_old_until = time - 1000 * self._seconds
+        self._max_count = _strictest(rule.newest for rule in rules)
+        self._max_bytes = _strictest(rule.bytes for rule in rules)
+        self._max_seconds = _strictest(rule.seconds for rule in rules)
+        self._age_cutoff = time - 1000 * self._max_seconds  # Versions born until then are too old.
         self._by_key: dict[ArtifactKey, Sequence[Dated]] = {}
-        self._young: list[Dated] = []  # sorted
+        self._young: list[Dated] = []  # the versions that are not too old, in the order of eviction
         self._by_birth: list[Dated] = []  # the same versions, if there is a limit of age
-        self._start = 0  # The versions of `_young` from this index on are kept.
-        self._count = self._bytes = 0  # of those
+        self._first_kept = 0  # The versions of `_young` from this index on are kept.
+        self._kept_count = 0  # only of those that count toward `newest`
+        self._kept_bytes = 0
         self.beyond: dict[Record, Dated] = {}
 
     def put(self, key: ArtifactKey, versions: Sequence[Dated]) -> list[Record]:
@@ -87,77 +100,100 @@ class Window:
 
     def advance(self, time: int) -> list[Record]:
         """Let the versions age until `time`; return those that have crossed the limit."""
-        until = max(self._too_old_until, time - 1000 * self._seconds)
-        aged = self._by_birth[: bisect_left(self._by_birth, True, key=lambda version: version.born > until)]
-        for version in aged:
+        cutoff = max(self._age_cutoff, time - 1000 * self._max_seconds)
+        first_young = bisect_right(self._by_birth, cutoff, key=lambda version: version.born)
+        aged_out = self._by_birth[:first_young]
+        for version in aged_out:
             self._remove(version)
             self.beyond[version.record] = version
-        self._too_old_until = until
-        return [version.record for version in aged] + self._balance()
+        self._age_cutoff = cutoff  # Only now, because `_remove` skips the versions that are too old.
+        return [version.record for version in aged_out] + self._balance()
 
     def excludes(self, version: Dated) -> bool:
-        """Return whether a version is too old, or no newer than one that does not fit. It may be unknown."""
-        return self._is_too_old(version) or (self._start > 0 and not self._young[self._start - 1] < version)
+        """Return whether a version is too old, or no newer than one that does not fit.
+
+        The version need not have been `put` into this window.
+        """
+        if self._is_too_old(version):
+            return True
+        if self._first_kept == 0:
+            return False  # All young versions fit.
+        newest_excluded = self._young[self._first_kept - 1]
+        is_newer = newest_excluded < version
+        return not is_newer
 
     def reason(self, record: Record) -> str:
         """Return why a version is `beyond`, for people."""
         if self._is_too_old(self.beyond[record]):
-            return f"this node keeps {self._kind} for {seconds_text(self._seconds)}"
-        if self._count >= self._max_count:
+            return f"this node keeps {self._kind} for {seconds_text(self._max_seconds)}"
+        if self._kept_count >= self._max_count:
             return f"this node keeps only the newest {self._max_count} {self._kind}"
         return f"this node gives {bytes_text(int(self._max_bytes))} to {self._kind}"
 
     def _is_too_old(self, version: Dated) -> bool:
-        return version.born <= self._too_old_until
+        return version.born <= self._age_cutoff
 
     def _add(self, version: Dated) -> None:
         if self._is_too_old(version):
             self.beyond[version.record] = version
             return
-        if self._seconds < math.inf:
-            insort(self._by_birth, version, key=_birth)
+        if self._max_seconds < math.inf:
+            insort(self._by_birth, version, key=_birth_order)
         index = bisect_left(self._young, version)
         self._young.insert(index, version)
-        if index < self._start:
-            self._start += 1
+        if index < self._first_kept:
+            self._first_kept += 1
             self.beyond[version.record] = version
         else:
-            self._account(version, 1)
+            self._add_to_totals(version)
 
     def _remove(self, version: Dated) -> None:
         self.beyond.pop(version.record, None)
         if self._is_too_old(version):
             return
         if self._by_birth:
-            del self._by_birth[bisect_left(self._by_birth, _birth(version), key=_birth)]
+            del self._by_birth[bisect_left(self._by_birth, _birth_order(version), key=_birth_order)]
         index = bisect_left(self._young, version)
         del self._young[index]
-        if index < self._start:
-            self._start -= 1
+        if index < self._first_kept:
+            self._first_kept -= 1
         else:
-            self._account(version, -1)
+            self._subtract_from_totals(version)
 
-    def _account(self, version: Dated, sign: int) -> None:
-        self._count += sign * version.counts
-        self._bytes += sign * version.record.size
+    def _add_to_totals(self, version: Dated) -> None:
+        self._kept_bytes += version.record.size
+        if version.counts:
+            self._kept_count += 1
+
+    def _subtract_from_totals(self, version: Dated) -> None:
+        self._kept_bytes -= version.record.size
+        if version.counts:
+            self._kept_count -= 1
 
     def _balance(self) -> list[Record]:
-        """Move the start of the window until it has as many of the newest versions as fit."""
+        """Keep as many of the newest versions as fit; return those that have left or entered the window."""
         crossed = []
-        while self._start < len(self._young):
-            oldest = self._young[self._start]
-            if self._count - oldest.counts < self._max_count and self._bytes <= self._max_bytes:
+        # Shrink the window while it has too much.
+        while self._first_kept < len(self._young):
+            oldest = self._young[self._first_kept]
+            newer_count = self._kept_count
+            if oldest.counts:
+                newer_count -= 1
+            if newer_count < self._max_count and self._kept_bytes <= self._max_bytes:
                 break
-            self._start += 1
-            self._account(oldest, -1)
+            self._first_kept += 1
+            self._subtract_from_totals(oldest)
             self.beyond[oldest.record] = oldest
             crossed.append(oldest.record)
-        while self._start > 0:
-            previous = self._young[self._start - 1]
-            if self._count >= self._max_count or self._bytes + previous.record.size > self._max_bytes:
+        # Extend it while the next older version fits.
+        while self._first_kept > 0:
+            next_older = self._young[self._first_kept - 1]
+            if self._kept_count >= self._max_count:
                 break
-            self._start -= 1
-            self._account(previous, 1)
-            del self.beyond[previous.record]
-            crossed.append(previous.record)
+            if self._kept_bytes + next_older.record.size > self._max_bytes:
+                break
+            self._first_kept -= 1
+            self._add_to_totals(next_older)
+            del self.beyond[next_older.record]
+            crossed.append(next_older.record)
         return crossed

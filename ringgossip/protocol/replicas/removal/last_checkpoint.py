@@ -19,7 +19,7 @@ A name can also expire without one: by age, or because other authors have publis
 """
 
 from collections.abc import Collection
-from functools import partial
+from typing import NamedTuple
 
 from ringgossip.content.markers import is_marker, is_marker_for_data
 from ringgossip.content.order import is_mirrored, position
@@ -30,6 +30,14 @@ from ringgossip.content.sidecars import is_bundle
 from ringgossip.protocol.context import Context
 
 
+class _Search(NamedTuple):
+    """A cached search for the checkpoint that replaces an expired one."""
+
+    inputs: object  # the key of the cache
+    files: list[Record]  # some files of that checkpoint; empty if none is here
+    is_named_save: bool  # It is the save that the withdrawal names, and not another of the series.
+
+
 class LastCheckpoints:
     """Read-only queries about the checkpoints of a series that are held here."""
 
@@ -38,18 +46,19 @@ class LastCheckpoints:
         self._inventory = context.inventory
         self._rules = context.rules
         self._versions = context.versions
-        # The inputs and the results of the last search in `_replacements`.
-        self._cached_for: object = None
-        self._named: list[Record] = []  # files of the save that the withdrawal names
-        self._later: list[Record] = []  # without that save: another checkpoint of the series
+        self._last_search: _Search | None = None
 
     def is_last_of_series(self, record: Record) -> bool:
         """Return whether `newest: N` or a mirror has expired a replica, and nothing here replaces it yet."""
         newest = self._catalog.get(record.key)
-        if not record.series or newest is None or not self._catalog.is_rotated_out(newest):
+        if not record.series or newest is None:
+            return False
+        if not self._catalog.is_rotated_out(newest):
             return False  # Neither `newest: N` nor a mirror has expired it.
-        if 0 < newest.expires_at <= self._catalog.expired_until or newest.life.renamed:
-            return False  # It has expired by age as well, or has another name now.
+        if 0 < newest.expires_at <= self._catalog.expired_until:
+            return False  # It has expired by age as well.
+        if newest.life.renamed:
+            return False  # It lives on under another name.
         if is_bundle(record) or self._versions.is_ours(record):
             return False
         return not self._is_replaced(record, newest)
@@ -64,16 +73,20 @@ class LastCheckpoints:
         names_successors = newest.withdrawn and newest.life.partners
         if names_successors:
             replacements = self._replacements(record, newest)
-            if not replacements or self._ranks_allow_replacing(record, replacements[0]):
-                return bool(replacements)
+            if not replacements:
+                return False
+            if self._ranks_allow_replacing(record, replacements[0]):
+                return True
             # The replacement lacks another rank's files, but a different checkpoint may be complete.
-            return bool(self._later_in_series(record, skip=()))
+            return self._later_in_series(record, skip=()) is not None
         if self._may_await_successors(record, newest):
             return False
-        if self._later_in_series(record, skip=()):
+        if self._later_in_series(record, skip=()) is not None:
             return True
         ended_outside_series = newest.life.expired and newest.series != record.series  # See `_is_later_save`.
-        return ended_outside_series and any(map(partial(_is_later_save, record), self._inventory.versions()))
+        if not ended_outside_series:
+            return False
+        return any(_is_later_save(record, held) for held in self._inventory.versions())
 
     def _ranks_allow_replacing(self, record: Record, successor: Record) -> bool:
         """Return False if replacing `record` by `successor` would break up our complete step folder.
@@ -87,11 +100,9 @@ class LastCheckpoints:
         """
         steps = self._catalog.steps
         step = steps.of(successor)
-        if (
-            step is None
-            or record.name.startswith(step.folder)
-            or steps.is_whole(successor, self._counts_as_present)
-        ):
+        if step is None or record.name.startswith(step.folder):
+            return True
+        if steps.is_whole(successor, self._counts_as_present):
             return True
         return not steps.is_whole(record, self._counts_as_present)
 
@@ -112,23 +123,32 @@ class LastCheckpoints:
         The successors that `withdrawal` names are tried first, then the rest of the series. Checking a
         save visits all its files, and thousands of withdrawals may name it, so the last result is cached.
         """
-        successors = [
-            self._catalog.get(withdrawal.key._replace(name=name)) for name in partners_of(withdrawal)
-        ]
+        names = partners_of(withdrawal)
+        successors = [self._catalog.get(withdrawal.key._replace(name=name)) for name in names]
         inputs = (successors, record.series, record.life.published_at, self._inventory.additions)
-        is_cached = (
-            inputs == self._cached_for
-            and all(map(self._inventory.holds, self._named or self._later))
-            # `step-1` and `step-2` have the same inputs if they were published and deleted together.
-            # `step-2` replaces `step-1`, but not itself.
-            and all(self._succeeds(later, record) for later in self._later)
-        )
-        if not is_cached:
-            self._cached_for = inputs
-            # Each later call checks that the cached files are still here, so keep only a few of a large save.
-            self._named = self._named_save(withdrawal)[: len(successors)]
-            self._later = [] if self._named else self._later_in_series(record, skip=partners_of(withdrawal))
-        return self._named or self._later
+        cached = self._last_search
+        if cached is not None and cached.inputs == inputs and self._is_reusable(cached, record):
+            return cached.files
+
+        # Each later call checks that the cached files are still here, so keep only a few of a large save.
+        files = self._named_save(withdrawal)[: len(successors)]
+        is_named_save = bool(files)
+        if not is_named_save:
+            later = self._later_in_series(record, skip=names)
+            if later is not None:
+                files = [later]
+        self._last_search = _Search(inputs, files, is_named_save)
+        return files
+
+    def _is_reusable(self, search: _Search, record: Record) -> bool:
+        """Return whether the result of a search with the same inputs is valid for `record` now."""
+        if not all(self._inventory.holds(file) for file in search.files):
+            return False
+        if search.is_named_save:
+            return True
+        # `step-1` and `step-2` have the same inputs if they were published and deleted together.
+        # `step-2` replaces `step-1`, but not itself.
+        return all(self._can_replace(file, record) for file in search.files)
 
     def _named_save(self, withdrawal: Record) -> list[Record]:
         """Return the files of the save that a withdrawal names as its successor; none unless all are here."""
@@ -136,25 +156,29 @@ class LastCheckpoints:
         # picks the withdrawal only if all its successors are here. Otherwise it picks our old copy, or
         # nothing. So the first item tells whether the new save is complete, and the rest are its files.
         save = self._whole_saves(withdrawal.key).save_of(withdrawal.name)
-        return [file for file in save if not file.withdrawn] if save[:1] == [withdrawal] else []
+        if not save or save[0] != withdrawal:
+            return []
+        return [file for file in save if not file.withdrawn]
 
-    def _later_in_series(self, record: Record, skip: Collection[str]) -> list[Record]:
-        """Return a list of one later checkpoint whose save and step folder are complete here; else empty.
+    def _later_in_series(self, record: Record, skip: Collection[str]) -> Record | None:
+        """Return a later checkpoint whose save and step folder are complete here; None if there is none.
 
         The author may name `step-200` as the successor while we hold only `step-300`: we missed a save, or
         are a backup node that gets only some. `skip` has the names that the caller has already tried.
         """
-        choices: dict[str, WholeSaves] = {}  # by author
-        for other in self._inventory.of_series(record.series):
-            if (
-                other.name not in skip
-                and self._succeeds(other, record)
-                and self._ranks_allow_replacing(record, other)
-            ):
-                whole = choices.setdefault(other.origin, self._whole_saves(other.key))
-                if not other.life.partners or whole.choose(other.name):
-                    return [other]
-        return []
+        saves_by_author: dict[str, WholeSaves] = {}
+        for candidate in self._inventory.of_series(record.series):
+            if candidate.name in skip or not self._can_replace(candidate, record):
+                continue
+            if not self._ranks_allow_replacing(record, candidate):
+                continue
+            if not candidate.life.partners:
+                return candidate  # Its save needs no other file.
+            if candidate.origin not in saves_by_author:
+                saves_by_author[candidate.origin] = self._whole_saves(candidate.key)
+            if saves_by_author[candidate.origin].choose(candidate.name):
+                return candidate  # We hold the rest of its save too.
+        return None
 
     def _may_await_successors(self, record: Record, newest: Record) -> bool:
         """Return whether we may still be downloading the checkpoint that replaces `record`'s deleted folder.
@@ -163,11 +187,14 @@ class LastCheckpoints:
         folder was deleted: `life.folder_length` is then the length of that folder's path, and otherwise 0. So
         we wait while we download any other file that the author published before the withdrawal.
         """
-        arriving = (other for other, _ in self._inventory.partial.values() if other.origin == record.origin)
-        is_earlier = (
-            other.life.published_at < newest.life.published_at for other in arriving if other != record
-        )
-        return bool(newest.life.folder_length) and any(is_earlier)
+        if not newest.life.folder_length:
+            return False
+        for arriving, _ in self._inventory.partial.values():
+            if arriving.origin != record.origin or arriving == record:
+                continue
+            if arriving.life.published_at < newest.life.published_at:
+                return True
+        return False
 
     def _whole_saves(self, like: ArtifactKey) -> WholeSaves:
         """Return a `WholeSaves` that finds complete saves among our copies of `like`'s kind and author."""
@@ -185,7 +212,10 @@ class LastCheckpoints:
             held = sorted(self._versions.held(key), key=lambda record: -record.sequence)
             if newest is not None and newest.withdrawn:
                 return [newest, *held]
-            return held if newest is None or self._rules.awaits(newest) else held or None
+            is_expected = newest is None or self._rules.awaits(newest)
+            if not held and not is_expected:
+                return None
+            return held
 
         return WholeSaves(versions)
 
@@ -194,10 +224,12 @@ class LastCheckpoints:
 
         Such a checkpoint is *thinner*: `step-200/` has only the weights, but `step-100/` the optimizer too.
         """
-        series = self._inventory.of_series(record.series) if is_mirrored(record) else ()
+        if not is_mirrored(record):
+            return False
+        series = self._inventory.of_series(record.series)
         return any(is_thinner(other, record) and position(other) > position(record) for other in series)
 
-    def _succeeds(self, other: Record, record: Record) -> bool:
+    def _can_replace(self, other: Record, record: Record) -> bool:
         """Return whether `other` is a later checkpoint of the series that can replace `record`.
 
         Checkpoints are ordered by `position`: the time of saving, and then the numbers in their names.
@@ -209,9 +241,12 @@ class LastCheckpoints:
         if other.key == record.key:
             return other.sequence > record.sequence
         step = self._catalog.steps.of(other)
-        if step is not None and record.name.startswith(step.folder) and other.origin != record.origin:
-            return False  # It is another rank's file in the same step folder.
-        if is_bundle(other) or is_marker_for_data(other, record) or _may_be_of_one_checkpoint(record, other):
+        is_in_same_step = step is not None and record.name.startswith(step.folder)
+        if is_in_same_step and other.origin != record.origin:
+            return False  # It is another rank's file.
+        if is_bundle(other) or is_marker_for_data(other, record):
+            return False  # It has no weights.
+        if _may_be_of_one_checkpoint(record, other):
             return False
         if is_mirrored(record) and is_thinner(other, record):
             return False
@@ -233,9 +268,16 @@ def _may_be_of_one_checkpoint(record: Record, other: Record) -> bool:
     added a file to each. `newest: N` then expires all but the last ones, which must be able to replace the
     others. So outside a mirror, the two files must also have the same top-level folder.
     """
-    if not record.life.partners or other.life.published_at > record.life.published_at:
+    if not record.life.partners:
         return False
-    return is_mirrored(record) or record.name.partition("/")[0] == other.name.partition("/")[0]
+    if other.life.published_at > record.life.published_at:
+        return False
+    return is_mirrored(record) or _top_folder(record) == _top_folder(other)
+
+
+def _top_folder(record: Record) -> str:
+    """Return the first component of a version's name."""
+    return record.name.partition("/")[0]
 
 
 def _is_later_save(old: Record, other: Record) -> bool:
@@ -244,6 +286,10 @@ def _is_later_save(old: Record, other: Record) -> bool:
     If an author on release 0.6.0 sees no obvious successor for a deleted file, it puts the withdrawal in a
     separate series, and does not say what replaces the file. So we accept a checkpoint of any series.
     """
-    same_kind_and_author = other.key[:2] == old.key[:2]
-    is_sibling = same_kind_and_author and is_mirrored(other) and not (is_bundle(other) or is_marker(other))
-    return is_sibling and not is_thinner(other, old) and other.life.published_at > old.life.published_at
+    if other.kind != old.kind or other.origin != old.origin:
+        return False
+    if not is_mirrored(other):
+        return False
+    if is_bundle(other) or is_marker(other):
+        return False  # It has no weights.
+    return not is_thinner(other, old) and other.life.published_at > old.life.published_at

@@ -28,6 +28,7 @@ from ringgossip.wire.messages import Verified, VerifyWanted
 # Seconds between repeats of a request: it may be lost with its link, and a copy that failed may have been
 # repaired.
 _REPEAT: Final = 5.0
+_GRACE: Final = 2 * _REPEAT  # seconds that a holder has to answer, besides the time for hashing
 # A holder that hashes more slowly than this, in bytes per second, counts as silent, and another one is asked
 # too. Its late answer still counts.
 _MIN_HASH_RATE: Final = 100e6
@@ -43,9 +44,22 @@ class Check:
     copies: int
     asked: dict[PeerId, float] = field(default_factory=dict)  # holder -> when we last asked it to verify
     overdue_at: dict[PeerId, float] = field(default_factory=dict)  # holder -> when it counts as silent
-    answers: dict[PeerId, bool] = field(default_factory=dict)
-    offered: dict[PeerId, None] = field(default_factory=dict)
-    offer_at: float = 0.0
+    answers: dict[PeerId, bool] = field(default_factory=dict)  # holder -> whether it verified and pledged
+    offered: dict[PeerId, None] = field(default_factory=dict)  # members that get no further offer for now
+    offer_at: float = 0.0  # when the next offer is due; 0 before the first
+
+    def has_refused(self, peer: PeerId) -> bool:
+        """Return whether a holder's last answer was no."""
+        return self.answers.get(peer) is False
+
+
+def _may_read(member: Candidate, kind: str, record: Record | None) -> bool:
+    """Return whether a member has the right to read `record` or, without a record, the kind."""
+    if member.reader is None:
+        return True  # Its rights are not restricted.
+    if record is None:
+        return member.reader.may_read_kind(kind)
+    return member.reader.may_read(record.kind, record.origin, record.name)
 
 
 class OffloadVerification:
@@ -68,24 +82,22 @@ class OffloadVerification:
     def eligible(self, kind: str, record: Record | None = None) -> list[Candidate]:
         """Return the staying, lasting members that hold or may take a copy."""
         me = self._rules.myself()
-        found = []
-        for candidate in self._placement.staying(self._membership.alive()):
-            peer = candidate.peer
-            if candidate.ephemeral:
+        eligible = []
+        for member in self._placement.staying(self._membership.alive()):
+            if member.ephemeral:
                 continue
-            holds = record is not None and self._replica_map.has_copy(peer, record)
-            reader = candidate.reader
-            reads = reader is None or (reader.may_read(*record.key) if record else reader.may_read_kind(kind))
-            if holds or (reads and may_push(me, candidate, kind)):
-                found.append(candidate)
-        return found
+            has_copy = record is not None and self._replica_map.has_copy(member.peer, record)
+            may_read = _may_read(member, kind, record)
+            if has_copy or (may_read and may_push(me, member, kind)):
+                eligible.append(member)
+        return eligible
 
     def verified(self, check: Check) -> list[Candidate]:
         """Return one member for each disk on which the version was verified and still is."""
-        by_disk = {node.place: node for node in self._holders(check) if check.answers.get(node.peer)}
+        by_disk = {node.place: node for node in self._eligible_holders(check) if check.answers.get(node.peer)}
         return list(by_disk.values())
 
-    def _holders(self, check: Check) -> list[Candidate]:
+    def _eligible_holders(self, check: Check) -> list[Candidate]:
         record = check.record
         eligible = self.eligible(record.kind, record)
         return [node for node in eligible if self._replica_map.has_copy(node.peer, record)]
@@ -99,48 +111,61 @@ class OffloadVerification:
         """
         if check not in self._checks:
             self._checks.append(check)
-        record = check.record
-        holders = sorted(self._holders(check), key=lambda holder: self._rank(holder.peer, check))
+        holders = sorted(self._eligible_holders(check), key=lambda holder: self._rank(holder.peer, check))
         still_holding = {holder.peer for holder in holders}
         check.answers = {peer: granted for peer, granted in check.answers.items() if peer in still_holding}
         # The disks that have verified the version, or are expected to. No more than needed are asked.
-        counted_on = {holder.place: None for holder in self.verified(check)}
+        disks = {holder.place for holder in self.verified(check)}
+        time_to_hash = check.record.size / _MIN_HASH_RATE
         out: Out = []
         for holder in holders:
-            if holder.place in counted_on or len(counted_on) >= check.copies:
+            if len(disks) >= check.copies:
+                break
+            if holder.place in disks:
                 continue
-            overdue_at = check.overdue_at.setdefault(
-                holder.peer, now + 2 * _REPEAT + record.size / _MIN_HASH_RATE
-            )
-            if check.answers.get(holder.peer) is not False and now < overdue_at:
-                counted_on[holder.place] = None
-            if now >= check.asked.get(holder.peer, -_REPEAT) + _REPEAT:
-                check.asked[holder.peer] = now
-                out += self._unsent.say(holder.peer, VerifyWanted(entry_of(record)))
-        if len(counted_on) < check.copies and now >= check.offer_at:
-            is_first_offer = not check.offer_at
-            # While an earlier offer is being downloaded, wait for that copy.
-            if is_first_offer or not self._is_pulled(record.root):
-                out += self._offer(check, check.copies - len(counted_on))
-            check.offer_at = now + _REPEAT
+            if holder.peer not in check.overdue_at:
+                check.overdue_at[holder.peer] = now + _GRACE + time_to_hash
+            is_silent = now >= check.overdue_at[holder.peer]
+            if not is_silent and not check.has_refused(holder.peer):
+                disks.add(holder.place)
+            out += self._request_if_due(check, holder.peer, now)
+        missing_copies = check.copies - len(disks)
+        if missing_copies > 0:
+            out += self._offer_if_due(check, missing_copies, now)
         return out
 
+    def _request_if_due(self, check: Check, holder: PeerId, now: float) -> Out:
+        was_just_asked = holder in check.asked and now < check.asked[holder] + _REPEAT
+        if was_just_asked:
+            return []
+        check.asked[holder] = now
+        return self._unsent.say(holder, VerifyWanted(entry_of(check.record)))
+
+    def _offer_if_due(self, check: Check, count: int, now: float) -> Out:
+        if now < check.offer_at:
+            return []
+        has_offered_before = check.offer_at != 0
+        check.offer_at = now + _REPEAT
+        if has_offered_before and self._is_pulled(check.record.root):
+            return []  # An earlier offer is being downloaded: wait for that copy.
+        return self._offer(check, count)
+
     def _rank(self, peer: PeerId, check: Check) -> tuple[bool, bool]:
-        """Sort holders: those that never refused first, then those already asked."""
-        has_refused = check.answers.get(peer) is False
-        return has_refused, peer not in check.asked
+        """Return a holder's sort key: those that refused come last, and those already asked before others."""
+        return check.has_refused(peer), peer not in check.asked
 
     def _offer(self, check: Check, count: int) -> Out:
         """Offer the version to up to `count` more eligible members; start over once all have had an offer."""
         eligible = {node.peer: None for node in self.eligible(check.record.kind, check.record)}
-        # `offer` skips the peers in `offered`, so add those whose copies would not count.
-        skipped = {peer: None for peer in self._membership.alive() if peer not in eligible}
-        for offered in (check.offered | skipped, skipped):
-            before, check.offered = len(offered), offered
-            out = self._placement.offer(check.record, count, offered, insist=True, backup=False)
-            if len(offered) > before:
-                break
-        return out
+        # `Placement.offer` skips the peers in `check.offered`, and adds those to which it makes an offer.
+        ineligible = {peer: None for peer in self._membership.alive() if peer not in eligible}
+        check.offered = check.offered | ineligible
+        count_before = len(check.offered)
+        out = self._placement.offer(check.record, count, check.offered, insist=True, backup=False)
+        if len(check.offered) > count_before:
+            return out
+        check.offered = ineligible  # No member was left, so start over.
+        return self._placement.offer(check.record, count, check.offered, insist=True, backup=False)
 
     def end(self, check: Check) -> None:
         """Stop listening for answers."""
@@ -149,23 +174,27 @@ class OffloadVerification:
 
     def receive(self, message: VerifyWanted | Verified, sender: PeerId) -> Out:
         """Handle a request by starting to hash the copy, or record an answer."""
-        entry = message.entry
-        if isinstance(message, Verified):
-            for check in self._checks:
-                if sender in check.asked and entry_of(check.record) == entry:
-                    check.answers[sender] = message.granted
-            return []
+        if isinstance(message, VerifyWanted):
+            return self._on_request(message.entry, sender)
+        for check in self._checks:
+            if sender in check.asked and entry_of(check.record) == message.entry:
+                check.answers[sender] = message.granted
+        return []
+
+    # --- the holder -----------------------------------------------------------------------------
+
+    def _on_request(self, entry: bytes, sender: PeerId) -> Out:
+        """Start to hash our copy, unless that is under way. Refuse if we have no copy that stays."""
         if entry in self._hashing:
             self._hashing[entry][sender] = None
             return []
-        if (record := self._versions.stays(entry)) is None:
-            return self._unsent.say(sender, Verified(entry, False))
+        record = self._versions.stays(entry)
+        if record is None:
+            return self._unsent.say(sender, Verified(entry, granted=False))
         if len(self._hashing) >= _MAX_HASHING:
             return []
         self._hashing[entry] = {sender: None}
         return [VerifyCopy(record)]
-
-    # --- the holder -----------------------------------------------------------------------------
 
     def hashed(self, record: Record, intact: bool, now: float) -> Out:
         """Answer all peers that are waiting for this version's verification.
@@ -173,6 +202,10 @@ class OffloadVerification:
         The answer is yes only if the copy is `intact`, and we can pledge it.
         """
         entry = entry_of(record)
-        granted = intact and self._eviction.pledge_verified(record, now)
-        waiting = self._hashing.pop(entry, {})
-        return [effect for peer in waiting for effect in self._unsent.say(peer, Verified(entry, granted))]
+        granted = False
+        if intact:
+            granted = self._eviction.pledge_verified(record, now)
+        out: Out = []
+        for requester in self._hashing.pop(entry, {}):
+            out += self._unsent.say(requester, Verified(entry, granted))
+        return out

@@ -9,7 +9,7 @@ back, and nothing moves at all in a cluster that is full.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
@@ -21,8 +21,15 @@ from ringgossip.protocol.policy.wanting import selects
 from ringgossip.wire.messages import Offer
 
 _PRIORITY: Final = "background"  # It tells these offers from those of repair.
-_MAX_RETURNED: Final = 100_000
-_COOLDOWN: Final = 86400.0
+_MAX_RETURNED: Final = 100_000  # versions whose returns are remembered
+_COOLDOWN: Final = 86400.0  # seconds after a version's last return until its count starts over
+
+
+class _Returns(NamedTuple):
+    """How often other nodes have brought back a version that we had evicted, and when they last did."""
+
+    times: int
+    last_at: float
 
 
 class Rebalancing:
@@ -36,7 +43,7 @@ class Rebalancing:
         self._accepted: dict[Record, None] = {}  # by us, and not part of the last reading of the disk
         self._accepted_bytes = 0
         self._freed_bytes = 0  # since that reading
-        self._returned: dict[bytes, tuple[int, float]] = {}  # record hash -> how often, and when last
+        self._returned: dict[bytes, _Returns] = {}  # by record hash
 
     def disk_measured(self) -> None:
         """Count from a new reading of the disk."""
@@ -52,47 +59,54 @@ class Rebalancing:
     def offer(
         self, share: Iterable[Record], would_relieve: Callable[[Record, PeerId], bool], soon_freed: int
     ) -> Out:
-        """Offer as much of our share as keeps us from receiving, beyond the bytes that are `soon_freed`.
+        """Offer versions to other nodes, until evicting them would let our disk receive again.
 
-        `would_relieve` returns whether we could evict a version if that peer held it too.
+        `share` are versions beyond our `keep:` that we hold for the cluster. `would_relieve` returns whether
+        we could evict one if that peer held it too. `soon_freed` bytes are about to be evicted anyway.
         """
         if any(self._context.serving.is_pulled(record.root) for record in self._offered):
-            return []
-        out, leaving, self._offered = Out(), self._freed_bytes + soon_freed, []
+            return []  # The last round's offers are still being downloaded.
+        self._offered = []
+        freed_bytes = self._freed_bytes + soon_freed
+        out: Out = []
         for record in share:
-            if self._rules.fits(record.kind, -leaving) or self._context.catalog.get(record.key) != record:
+            if self._rules.fits(record.kind, -freed_bytes):
+                continue  # That is enough room to receive this kind.
+            if self._context.catalog.get(record.key) != record:
+                continue  # Only an artifact's newest version is moved.
+            targets = [peer for peer in self._peers_with_room(record) if would_relieve(record, peer)]
+            if not targets:
                 continue
-            targets = [peer for peer in self._with_room(record) if would_relieve(record, peer)]
-            if targets:
-                # At random: the best in rank may have no room for this version, time after time.
-                target = targets[self._context.rng.getrandbits(16) % len(targets)]
-                out += self._placement.offer_to(target, record, insist=False, priority=_PRIORITY)
-                self._offered.append(record)
-                leaving += record.size
+            # At random: the best in rank may have no room for this version, time after time.
+            target = targets[self._context.rng.getrandbits(16) % len(targets)]
+            out += self._placement.offer_to(target, record, insist=False, priority=_PRIORITY)
+            self._offered.append(record)
+            freed_bytes += record.size
         return out
 
-    def _with_room(self, record: Record) -> list[PeerId]:
+    def _peers_with_room(self, record: Record) -> list[PeerId]:
         """Return the members that lack a version only because of their own `keep:`, and are not crowded."""
         holders = self._placement.confirmed(record)
-        return [
-            member.peer
-            for member in self._placement.receivers(record)
-            if record.kind in member.limits and selects(member, record)
-            if not member.crowded and member.peer not in holders
-        ]
+        peers = []
+        for member in self._placement.receivers(record):
+            has_reached_limit = record.kind in member.limits
+            if not has_reached_limit or not selects(member, record):
+                continue
+            if not member.crowded and member.peer not in holders:
+                peers.append(member.peer)
+        return peers
 
     def accepts(self, record: Record, offer: Offer, now: float) -> bool:
         """Note an offer of a version that we lack; return False if it would only move it to a full disk."""
-        is_move = not offer.asked and PRIORITIES[offer.priority] == _PRIORITY
-        if is_move and offer.backup and record not in self._accepted:
+        is_rebalancing = not offer.asked and PRIORITIES[offer.priority] == _PRIORITY
+        if is_rebalancing and offer.backup and record not in self._accepted:
             if self._rules.is_crowded(self._accepted_bytes + record.size):
                 return False
             self._accepted[record] = None
             self._accepted_bytes += record.size
         if offer.backup and self._context.flags.is_evicted(record):
-            count, last = self._returned.get(record.hash, (0, now))
-            count = count + 1 if now < last + _COOLDOWN else 1
-            put_newest(self._returned, record.hash, (count, now), _MAX_RETURNED)
+            returns = _Returns(times=self._recent_returns(record, now) + 1, last_at=now)
+            put_newest(self._returned, record.hash, returns, _MAX_RETURNED)
         return True
 
     def keeps_returning(self, record: Record, now: float) -> bool:
@@ -100,5 +114,10 @@ class Rebalancing:
 
         Its author may have a higher `copies` than we do. Another eviction would only continue the loop.
         """
-        count, last = self._returned.get(record.hash, (0, now))
-        return count > 1 and now < last + _COOLDOWN
+        return self._recent_returns(record, now) >= 2
+
+    def _recent_returns(self, record: Record, now: float) -> int:
+        returns = self._returned.get(record.hash)
+        if returns is None or now >= returns.last_at + _COOLDOWN:
+            return 0
+        return returns.times
