@@ -32,14 +32,15 @@ from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.replicas.removal.guard import Guard, Unmet, obstacle_text
 
 MIN_BYTES: Final = 2**20  # A smaller predecessor is not worth another artifact.
-# A trainer may get three extracts of one version: its own, the author's and a backup holder's.
+# An extract must be this many times smaller than its predecessor, because a trainer may get three extracts of
+# one version: its own, the author's and a backup holder's.
 _MIN_GAIN: Final = 3
 _RETRY: Final = 60.0  # seconds after a first failure; it doubles, because each attempt reads two whole files
 _MAX_RETRY: Final = 6 * 3600.0
 _COOLDOWN: Final = 300.0  # seconds between attempts on one database; `Extraction._can_wait` says why
 _BURST: Final = 4  # attempts before the first cooldown, so that a few deletions in a row cause no delay
 _QUIET: Final = 3600.0  # seconds without an attempt until the next burst
-_PILE: Final = 4  # With more wasted copies of a database (`Extraction.excess`), extract even if room is left.
+_MAX_WASTED_COPIES: Final = 4  # If a database has more, extract even though room is left.
 _REMEDY: Final = "free some space; or run `withdraw --up-to` on its author, and then `gc --force` here"
 
 
@@ -52,13 +53,17 @@ class ExtractJob(NamedTuple):
 
 
 class _Failure(NamedTuple):
+    """The last failed attempt to extract a predecessor."""
+
     reason: str
     retry_at: float
-    delay: float
-    successor: Record
+    delay: float  # The next failure doubles it.
+    successor: Record  # the one that the attempt used
 
 
 class _Attempts(NamedTuple):
+    """The recent jobs on one database that ran to their end."""
+
     in_a_row: int = 0
     last_at: float = 0.0
 
@@ -86,16 +91,16 @@ class Extraction:
         self._failures: dict[Record, _Failure] = {}
         self._stuck: dict[Record, str] = {}  # predecessor whose room we need -> why it cannot be extracted
         self._attempts: dict[ArtifactKey, _Attempts] = {}
-        self._cooling: set[ArtifactKey] = set()  # the databases that are in a cooldown
+        self._in_cooldown: set[ArtifactKey] = set()
         # Predecessors whose extract came too late: a new version deleted more of their games during the job.
-        self._overtaken: set[Record] = set()
+        self._extracted_too_late: set[Record] = set()
 
     # --- choosing ---------------------------------------------------------------------------------
 
     def candidates(self) -> list[Record]:
         """Return the predecessors that we would extract if room were short, the oldest first."""
-        found = filter(self._is_candidate, self._versions.predecessors())
-        return sorted(found, key=lambda record: record.sequence)
+        candidates = [record for record in self._versions.predecessors() if self._is_candidate(record)]
+        return sorted(candidates, key=lambda record: record.sequence)
 
     def _is_candidate(self, record: Record) -> bool:
         """Return whether a version is of the sort that an extract may replace.
@@ -108,14 +113,18 @@ class Extraction:
         if record.size < MIN_BYTES:
             return False
         newest = self._catalog.get(record.key)
-        if newest is None or self._context.endings.ended(record) or self._catalog.unlisted(record):
+        if newest is None:
+            return False
+        if self._context.endings.ended(record) or self._catalog.unlisted(record):
             return False  # An extract would list its games again.
         if record.sequence >= newest.sequence or descent(record, newest) is Descent.FORKED:
             return False  # The author was restored from a backup, and has yet to learn of this version.
-        is_kept_by_versions = len(self._later(record)) < newest.life.versions and newest.life.versions > 1
-        return not (is_kept_by_versions or newest.life.pinned or self._context.flags.is_pinned(record.key))
+        if newest.life.versions > 1 and len(self._later_versions(record)) < newest.life.versions:
+            return False  # It is among the last N of `versions: N`.
+        is_pinned = newest.life.pinned or self._context.flags.is_pinned(record.key)
+        return not is_pinned
 
-    def _later(self, record: Record) -> list[Record]:
+    def _later_versions(self, record: Record) -> list[Record]:
         """Return the later versions that stay here, the nearest first: it lacks the fewest rows."""
         staying = [*self._versions.predecessors_of(record.key), self._versions.visible(record.key)]
         later = (held for held in staying if held is not None and held.sequence > record.sequence)
@@ -128,11 +137,11 @@ class Extraction:
 
     def could_extract(self, record: Record) -> bool:
         """Return whether, as far as we know, we could extract a version once it is a predecessor."""
-        return (
-            self._is_candidate(record) and not self._rules.is_leaving and not self._obstacle(record, now=0.0)
-        )
+        if not self._is_candidate(record) or self._rules.is_leaving:
+            return False
+        return not self._obstacle(record, now=0.0)  # At time 0, no failed attempt is due for its retry.
 
-    def excess(self, later: Record) -> float:
+    def wasted_copies(self, later: Record) -> float:
         """Estimate how many whole copies are wasted on the predecessors of `later`.
 
         We keep a whole old database for the games that were deleted before the next version here. A copy kept
@@ -145,20 +154,26 @@ class Extraction:
             if deleted_between(held, later) and descent(held, later).is_same_file
         ]
         kept.sort(key=lambda held: held.sequence)
-        return sum(max(0.0, 1 - 2 * deleted_share(*pair)) for pair in pairwise([*kept, later]))
+        deleted_shares = [deleted_share(held, successor) for held, successor in pairwise([*kept, later])]
+        return sum(max(0.0, 1 - 2 * share) for share in deleted_shares)
 
-    def _piled_up(self, candidates: list[Record]) -> list[Record]:
-        """Return the candidates whose database wastes more than `_PILE` copies, and is in no cooldown."""
-        newest = filter(None, map(self._versions.visible, {record.key for record in candidates}))
-        keys = {record.key for record in newest if self.excess(record) > _PILE}
-        return [record for record in candidates if record.key in keys and record.key not in self._cooling]
+    def _wasteful_candidates(self, candidates: list[Record]) -> list[Record]:
+        """Return the candidates whose database wastes too many copies, and is in no cooldown."""
+        wasteful: set[ArtifactKey] = set()
+        for key in dict.fromkeys(record.key for record in candidates):
+            visible = self._versions.visible(key)
+            if visible is not None and self.wasted_copies(visible) > _MAX_WASTED_COPIES:
+                wasteful.add(key)
+        return [
+            record for record in candidates if record.key in wasteful and record.key not in self._in_cooldown
+        ]
 
     def begin(self, has_file: Callable[[Record], bool], reserved: int, now: float) -> ExtractJob | None:
         """Start the next job and return it, or None. The caller then calls `succeeded` or `failed`.
 
         The free space decides which predecessors are considered:
 
-        - If another whole copy fits, only those of a database that wastes more than `_PILE` copies.
+        - If another whole copy fits, only those of a database that wastes more than `_MAX_WASTED_COPIES`.
         - If the disk is already beyond its limits, all of them.
         - In between, all but those that can wait for a cooldown (`_can_wait`).
 
@@ -167,68 +182,81 @@ class Extraction:
         """
         candidates = self.candidates()
         self._failures = {record: self._failures[record] for record in candidates if record in self._failures}
-        self._overtaken.intersection_update(candidates)
+        self._extracted_too_late.intersection_update(candidates)
         self._stuck = {}
         if not candidates or self._rules.is_leaving:
             return None  # A leaving node may have handed over its data already, without the new extract.
         refused = [record for _retry_at, record, _reason in self._context.transfer.progress.refused()]
         self._update_cooldowns(now)
         # The next deletion of games, like a download that our disk has refused, needs room for a whole copy.
-        if self._rules.fits("games", reserved + max(record.size for record in candidates + refused)):
-            job = self._choose(self._piled_up(candidates), has_file, now)
+        largest_copy = max(record.size for record in candidates + refused)
+        if self._rules.fits("games", reserved + largest_copy):
+            job = self._choose_job(self._wasteful_candidates(candidates), has_file, now)
             self._stuck = {}  # The disk does not need their room.
         elif not self._rules.fits("games", growth=0):
-            job = self._choose(candidates, has_file, now)
+            job = self._choose_job(candidates, has_file, now)
         else:
             due = [record for record in candidates if not self._can_wait(record, refused)]
-            job = self._choose(due, has_file, now)
+            job = self._choose_job(due, has_file, now)
         if job is not None:
             self._versions.retain(job.successor)
         return job
 
     def _update_cooldowns(self, now: float) -> None:
-        self._attempts = {key: made for key, made in self._attempts.items() if now < made.last_at + _QUIET}
-        self._cooling = {
-            key
-            for key, made in self._attempts.items()
-            if made.in_a_row >= _BURST and now < made.last_at + _COOLDOWN
-        }
+        """Forget the attempts on databases that have been quiet, and find those that are in a cooldown."""
+        self._in_cooldown = set()
+        for key, attempts in list(self._attempts.items()):
+            if now >= attempts.last_at + _QUIET:
+                del self._attempts[key]
+            elif attempts.in_a_row >= _BURST and now < attempts.last_at + _COOLDOWN:
+                self._in_cooldown.add(key)
 
     def _can_wait(self, record: Record, refused: list[Record]) -> bool:
         """Return whether to put off the extraction of a predecessor until its database's cooldown is over.
 
         A program may keep a rolling window: each version deletes the oldest games, and adds at least as many
-        (`hidden_deletions.py`). One predecessor then also has the games that the next versions will delete. If we
-        extracted it at once, the next version would only make us keep another whole copy.
+        (`hidden_deletions.py`). One predecessor then also has the games that the next versions will delete.
+        If we extracted it at once, the next version would only make us keep another whole copy.
 
         `refused` are the downloads that wait for room. If there are any, we normally extract at once.
         """
-        if record.key not in self._cooling or record in self._failures:
+        if record.key not in self._in_cooldown or record in self._failures:
             return False
         if refused:
             # The last extract came too late. So would the next, while this database's versions keep arriving.
-            return record in self._overtaken and all(waiting.key != record.key for waiting in refused)
+            keeps_arriving = all(waiting.key != record.key for waiting in refused)
+            return record in self._extracted_too_late and keeps_arriving
         visible = self._versions.visible(record.key)
         newest = self._catalog.get(record.key)
-        if visible is None or newest is None or descent(record, visible).may_lack_data:
+        if visible is None or newest is None:
             return False
+        if descent(record, visible).may_lack_data:
+            return False  # This is no rolling window.
         if descent(visible, newest).may_lack_data:
             return False  # `newest` must be stored beside `visible`, and may be waiting for that much quota.
         return deleted_between(record, visible) > 0
 
-    def _choose(
+    def _choose_job(
         self, candidates: list[Record], has_file: Callable[[Record], bool], now: float
     ) -> ExtractJob | None:
         """Return a job for the first candidate that can be extracted now; note in `_stuck` why any cannot."""
         job = None
-        for record in filter(has_file, candidates):
-            successor = next(filter(has_file, self._later(record)), None)
+        for record in candidates:
+            if not has_file(record):
+                continue
+            successor = next((later for later in self._later_versions(record) if has_file(later)), None)
             if successor is None:
                 self._stuck[record] = "no later version is stored here as a whole file"
-            elif obstacle := self._obstacle(record, now):
+                continue
+            obstacle = self._obstacle(record, now)
+            if obstacle:
                 self._stuck[record] = obstacle
-            elif job is None and not self._guard.obstacle(_removal(record, successor, extract=None), now):
-                job = ExtractJob(record, successor, record.size // _MIN_GAIN)
+                continue
+            if job is not None:
+                continue  # The remaining candidates are visited only to fill `_stuck`.
+            removal = _removal(record, successor, extract=None)
+            if not self._guard.obstacle(removal, now):
+                job = ExtractJob(record, successor, max_bytes=record.size // _MIN_GAIN)
         return job
 
     def _obstacle(self, record: Record, now: float) -> str:
@@ -246,9 +274,13 @@ class Extraction:
         A snapshot that was taken while the program rewrote its database lacks most rows, so the extract would
         have been too large. With the completed file, another attempt is worthwhile at once.
         """
-        enough = record.size - record.size // _MIN_GAIN
-        later = self._later(record)
-        return bool(later) and failure.successor.size < enough <= later[0].size
+        later = self._later_versions(record)
+        if not later:
+            return False
+        max_extract_size = record.size // _MIN_GAIN
+        min_successor_size = record.size - max_extract_size
+        was_too_small = failure.successor.size < min_successor_size
+        return was_too_small and later[0].size >= min_successor_size
 
     # --- results ----------------------------------------------------------------------------------
 
@@ -260,17 +292,21 @@ class Extraction:
         extract lacks those.
         """
         key = job.predecessor.key
-        self._attempts[key] = _Attempts(self._attempts.get(key, _Attempts()).in_a_row + 1, now)
+        attempts = self._attempts.get(key, _Attempts())
+        self._attempts[key] = _Attempts(in_a_row=attempts.in_a_row + 1, last_at=now)
         if self._versions.is_comparison_stale(job.predecessor, job.successor):
             self._versions.release(job.successor)
             self._failures.pop(job.predecessor, None)
-            self._attempts[key] = _Attempts(_BURST, now)
-            self._overtaken.add(job.predecessor)
+            self._attempts[key] = _Attempts(in_a_row=_BURST, last_at=now)  # This begins a cooldown.
+            self._extracted_too_late.add(job.predecessor)
             return []
         removal = _removal(job.predecessor, job.successor, extract)
-        # The guard would accept a later version instead, but the extract completes only this one.
-        is_lost = not self._context.inventory.holds(job.successor)
-        if obstacle := Unmet.NOT_CONTAINED if is_lost else self._guard.obstacle(removal, now):
+        if self._context.inventory.holds(job.successor):
+            obstacle = self._guard.obstacle(removal, now)
+        else:
+            # The guard would accept a later version instead, but the extract completes only this one.
+            obstacle = Unmet.NOT_CONTAINED
+        if obstacle:
             self.failed(job, obstacle_text(obstacle), now, is_final=False)
             return []
         self._versions.release(job.successor)
@@ -282,22 +318,24 @@ class Extraction:
         With `is_final`, it is retried only after a restart, or once `_successor_grew` is true.
         """
         self._versions.release(job.successor)
-        before = self._failures.get(job.predecessor)
-        delay = _RETRY if before is None else min(2 * before.delay, _MAX_RETRY)
-        self._failures[job.predecessor] = _Failure(
-            reason, NEVER if is_final else now + delay, delay, job.successor
-        )
+        last_failure = self._failures.get(job.predecessor)
+        if last_failure is None:
+            delay = _RETRY
+        else:
+            delay = min(2 * last_failure.delay, _MAX_RETRY)
+        retry_at = NEVER if is_final else now + delay
+        self._failures[job.predecessor] = _Failure(reason, retry_at, delay, job.successor)
 
     def problems(self) -> list[Problem]:
         """Return a warning while the disk needs the room of predecessors that stay whole."""
-        stuck = list(filter(self._context.inventory.holds, self._stuck))
+        stuck = [record for record in self._stuck if self._context.inventory.holds(record)]
         if not stuck:
             return []
         largest = max(stuck, key=lambda record: record.size)
         versions = count_text(len(stuck), "earlier database", "earlier databases")
+        total_size = bytes_text(sum(record.size for record in stuck))
         text = (
-            f"the disk is short of space, but keeps {versions} "
-            f"({bytes_text(sum(record.size for record in stuck))}) for their deleted games, "
+            f"the disk is short of space, but keeps {versions} ({total_size}) for their deleted games, "
             f"such as {largest.key.text}@{largest.sequence}: {self._stuck[largest]}"
         )
         return [problem("predecessors_kept", text, _REMEDY)]
@@ -313,12 +351,17 @@ class Extraction:
             return []  # The source may have been published again while this peer was down.
         out: Out = []
         for record in self._versions.all_visible():
-            if record.origin == self._context.name and (ended := self._context.endings.source_ended(record)):
-                out += self._end(record, Life(expired=ended is Unlisted.EXPIRED), now)
+            if record.origin != self._context.name:
+                continue
+            ending = self._context.endings.source_ended(record)
+            if ending:
+                has_expired = ending is Unlisted.EXPIRED
+                out += self._end(record, Life(expired=has_expired), now)
         return out
 
 
 def _removal(predecessor: Record, successor: Record, extract: Record | None) -> RemoveCopy:
+    """Return the removal of a predecessor whose rows are all in its successor and its extract, if any."""
     if extract is None:
         reason = f"all its rows are in version {successor.sequence}"
         return RemoveCopy(predecessor, Cause.REDUNDANT, reason, within=(successor,))

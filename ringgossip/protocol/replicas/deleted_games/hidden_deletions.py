@@ -23,7 +23,6 @@ only if its deleted games have reached no other node, only well below the disk's
 """
 
 from collections.abc import Callable
-from itertools import pairwise
 from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
@@ -36,8 +35,8 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Finalise, Out, Persist
 from ringgossip.protocol.replicas.deleted_games.extraction import MIN_BYTES, Extraction
 
-_MAX_EXCESS: Final = 8  # whole copies that a database's predecessors may waste; see `Extraction.excess`
-_MAX_SMALL_EXCESS: Final = 64  # the same for databases that are too small to be extracted
+_MAX_WASTED_COPIES: Final = 8  # whole copies that a database's predecessors may waste
+_MAX_WASTED_SMALL_COPIES: Final = 64  # the same for databases that are too small to be extracted
 _MAX_EXTRACTED_SHARE: Final = 0.25  # If a larger share of the games was deleted, an extract saves too little.
 # The share of the disk to leave unused. On a disk that is filled to its limit, the next checkpoint would stop
 # all downloads of games.
@@ -48,7 +47,7 @@ _MAX_OVERDRAFTS: Final = 4  # per database and hour
 _NEARLY_FULL: Final = 2**29  # If a copy would leave this many bytes free, it did not fail for lack of space.
 _HOUR: Final = 3_600_000  # in the milliseconds of `Life.published_at`
 _WARNING_TIME: Final = 24 * _HOUR
-_MAX_GAPS: Final = 16
+_MAX_GAPS: Final = 16  # earlier gaps of a database that are remembered when a new one opens
 _MAX_DATABASES: Final = 10_000
 
 
@@ -64,6 +63,24 @@ _MISSED: Final = _Obstacle(
     "set `collect: true` here to get those that other nodes kept; pause the clean-ups next time",
 )
 _OVER_QUOTA: Final = _Obstacle("another copy would exceed its quota", "raise `quota:`")
+_TOO_OFTEN: Final = _Obstacle(
+    "recent games are deleted too often to keep a copy each time",
+    "delete the oldest games first, or in larger batches",
+)
+
+
+class _Loss(NamedTuple):
+    """A version at which we had to give up deleted games, and why."""
+
+    record: Record
+    obstacle: _Obstacle
+
+
+class _Gap(NamedTuple):
+    """Two versions between which games were added and deleted again, so that neither has them."""
+
+    earlier: Record
+    later: Record
 
 
 class _Database:
@@ -71,13 +88,18 @@ class _Database:
 
     def __init__(self) -> None:
         self.keeping: Record | None = None  # the version that the last decision kept
-        self.lost: Record | None = None  # a damaged visible version, until the next download replaces it
+        self.damaged: Record | None = None  # a formerly visible version, until the next download replaces it
         self.failed_at: int | None = None  # when the store last failed to keep a predecessor
         self.overdrafts: list[int] = []  # when copies went beyond the disk's limits
-        # The last version at which we had to give up deleted games, and why.
-        self.not_kept: tuple[Record, _Obstacle] | None = None
-        # A *gap* is two versions between which games were added and deleted again, so that neither has them.
-        self.gaps: list[tuple[Record, Record]] = []
+        self.not_kept: _Loss | None = None  # the last one
+        self.gaps: list[_Gap] = []
+
+    def latest_loss(self) -> _Loss | None:
+        """Return the latest version at which we missed deleted games, or could not keep them."""
+        losses = [_Loss(gap.later, _MISSED) for gap in self.gaps]
+        if self.not_kept is not None:
+            losses.append(self.not_kept)
+        return max(losses, key=lambda loss: loss.record.sequence, default=None)
 
 
 class HiddenDeletions:
@@ -103,21 +125,28 @@ class HiddenDeletions:
     def finalising(self, record: Record) -> Finalise:
         """Return the effect that installs the complete download `record`.
 
-        First decide whether the visible version stays as a predecessor; `rejected` takes that decision back.
+        First decide whether the visible version stays as a predecessor; a failed install takes that back.
         Also note the gap that this version opens or fills, for `problems`.
         """
         visible = self._versions.visible(record.key)
         if visible is None:
-            self._replace_lost(record)
+            self._replace_damaged(record)
         elif deleted_between(visible, record) and not self._versions.keeps_visible(record):
-            self._decide(visible, record)
-        if visible is not None and _has_missed_games(visible, record) and self._rules.takes(record):
-            database = self._database(record.key)
-            database.gaps = [*database.gaps[-_MAX_GAPS:], (visible, record)]
-        elif record.key in self._databases:
-            database = self._databases[record.key]
-            database.gaps = [rest for gap in database.gaps for rest in _remaining_gaps(record, *gap)]
+            self._keep_if_needed(visible, record)
+        self._update_gaps(visible, record)
         return self._versions.finalising(record)
+
+    def _update_gaps(self, visible: Record | None, arrived: Record) -> None:
+        """Note the gap that a download opens, or else narrow the gaps into which it falls."""
+        if visible is not None and _has_missed_games(visible, arrived) and self._rules.takes(arrived):
+            database = self._database(arrived.key)
+            database.gaps = [*database.gaps[-_MAX_GAPS:], _Gap(visible, arrived)]
+        elif arrived.key in self._databases:
+            database = self._databases[arrived.key]
+            remaining: list[_Gap] = []
+            for gap in database.gaps:
+                remaining += _remaining_gaps(gap, arrived)
+            database.gaps = remaining
 
     def persisting(self, record: Record) -> Out:
         """Return the effects that store our own new version `record`.
@@ -127,8 +156,11 @@ class HiddenDeletions:
         visible = self._versions.visible(record.key)
         if visible is None:
             return [Persist(record)]
-        out = self._keep_unsent(visible, record) if deleted_between(visible, record) else []
-        return [*out, Persist(record, keep_predecessor=self._versions.is_to_keep(visible))]
+        out: Out = []
+        if deleted_between(visible, record):
+            out += self._keep_unsent(visible, record)
+        out.append(Persist(record, keep_predecessor=self._versions.is_to_keep(visible)))
+        return out
 
     def _keep_unsent(self, visible: Record, record: Record) -> Out:
         """Keep our visible version, if it fits, for the deleted games that no other node has received.
@@ -145,8 +177,9 @@ class HiddenDeletions:
         if is_covered:
             return []
         database = self._database(record.key)
-        if obstacle := self._obstacle(database, visible, record):
-            database.not_kept = record, obstacle
+        obstacle = self._obstacle_to_keeping(database, visible, record)
+        if obstacle is not None:
+            database.not_kept = _Loss(record, obstacle)
             return []
         self._versions.keep_when_superseded(visible)
         return self._hand_over(visible)
@@ -164,17 +197,27 @@ class HiddenDeletions:
             return ""  # This is no clean-up: the offer is of an earlier file with the same name.
         if not _may_add_games(offered, [*self._versions.held(offered.key), newest]):
             return "not_wanted"
+        obstacle = self._obstacle_to_offer(offered)
+        if obstacle is not None:
+            self._database(offered.key).not_kept = _Loss(offered, obstacle)
+            return "disk"
+        self._clear_warning_about(offered)
+        return ""
+
+    def _obstacle_to_offer(self, offered: Record) -> _Obstacle | None:
+        """Return why we have no room for another holder's predecessor; None if we have."""
         if self._is_quota_short(offered):
-            obstacle = _OVER_QUOTA
-        elif not self._rules.fits(offered.kind, offered.size + self._headroom(offered)):
-            obstacle = self._no_room(offered)
-        else:
-            database = self._databases.get(offered.key)
-            if database is not None and database.not_kept and database.not_kept[0] == offered:
-                database.not_kept = None
-            return ""
-        self._database(offered.key).not_kept = offered, obstacle
-        return "disk"
+            return _OVER_QUOTA
+        if not self._rules.fits(offered.kind, offered.size + self._headroom(offered)):
+            return self._no_room_obstacle(offered)
+        return None
+
+    def _clear_warning_about(self, record: Record) -> None:
+        database = self._databases.get(record.key)
+        if database is None or database.not_kept is None:
+            return
+        if database.not_kept.record == record:
+            database.not_kept = None
 
     def losing(self, record: Record) -> None:
         """Remember a visible database that is damaged, so that the next download can be compared with it.
@@ -182,24 +225,27 @@ class HiddenDeletions:
         Call this before the copy is removed from the inventory.
         """
         if KINDS[record.kind].has_games and self._versions.visible(record.key) == record:
-            self._database(record.key).lost = record
+            self._database(record.key).damaged = record
 
-    def _replace_lost(self, record: Record) -> None:
-        """Handle a download that follows a damaged version, if `losing` has noted one.
+    def _replace_damaged(self, record: Record) -> None:
+        """Handle a download that follows a damaged version, if one was noted.
 
         The damaged version cannot be kept. But a predecessor may have the games that were deleted since, and
         must then be marked as needed.
         """
         database = self._databases.get(record.key)
-        if database is None or database.lost is None:
+        if database is None or database.damaged is None:
             return
-        lost, database.lost = database.lost, None
-        if deleted_between(lost, record) and not descent(lost, record).may_lack_data:
-            self._rely_on_predecessor(lost, record)
+        damaged = database.damaged
+        database.damaged = None
+        if deleted_between(damaged, record) and not descent(damaged, record).may_lack_data:
+            self._rely_on_predecessor(damaged, record)
 
     def _database(self, key: ArtifactKey) -> _Database:
         """Return the state of a database, creating it if needed. The least recently used is forgotten."""
-        database = self._databases.get(key) or _Database()
+        database = self._databases.get(key)
+        if database is None:
+            database = _Database()
         put_newest(self._databases, key, database, _MAX_DATABASES)
         return database
 
@@ -211,35 +257,39 @@ class HiddenDeletions:
                 return True
         return False
 
-    def _decide(self, visible: Record, record: Record) -> None:
-        """Apply the module's table to `visible`, some of whose games the download `record` lacks."""
+    def _keep_if_needed(self, visible: Record, record: Record) -> None:
+        """Keep `visible` for the games that the download `record` lacks, as the module's table says."""
         is_covered = self._rely_on_predecessor(visible, record)
         if is_covered:
             return
         database = self._database(record.key)
-        database.overdrafts = [time for time in database.overdrafts if _is_within(_HOUR, time, record)]
-        if obstacle := self._obstacle(database, visible, record):
-            database.not_kept = record, obstacle
+        database.overdrafts = [
+            time for time in database.overdrafts if _is_published_within(_HOUR, time, record)
+        ]
+        obstacle = self._obstacle_to_keeping(database, visible, record)
+        if obstacle is not None:
+            database.not_kept = _Loss(record, obstacle)
             return
         if not self._rules.fits(record.kind, record.size):
             database.overdrafts.append(record.life.published_at)
         database.keeping = visible
         self._versions.keep_when_superseded(visible)
 
-    def _obstacle(self, database: _Database, visible: Record, record: Record) -> _Obstacle | None:
+    def _obstacle_to_keeping(self, database: _Database, visible: Record, record: Record) -> _Obstacle | None:
         """Return why `visible` cannot be kept beside its successor `record`; None if it can."""
-        if self._extraction.excess(record) >= (
-            _MAX_EXCESS if record.size >= MIN_BYTES else _MAX_SMALL_EXCESS
-        ):
-            return _Obstacle(
-                "recent games are deleted too often to keep a copy each time",
-                "delete the oldest games first, or in larger batches",
-            )
+        if record.size >= MIN_BYTES:
+            max_wasted = _MAX_WASTED_COPIES
+        else:
+            max_wasted = _MAX_WASTED_SMALL_COPIES
+        if self._extraction.wasted_copies(record) >= max_wasted:
+            return _TOO_OFTEN
         if self._is_quota_short(visible):
             return _OVER_QUOTA
-        return None if self._has_room(database, visible, record) else self._no_room(record)
+        if not self._has_room(database, visible, record):
+            return self._no_room_obstacle(record)
+        return None
 
-    def _no_room(self, record: Record) -> _Obstacle:
+    def _no_room_obstacle(self, record: Record) -> _Obstacle:
         return _Obstacle(
             "the disk has no room for another copy",
             f"make room for {bytes_text(record.size + self._headroom(record))} more within `disk:`",
@@ -252,12 +302,15 @@ class HiddenDeletions:
         a quarter of its games were deleted, and if nothing is known to prevent its extract.
         """
         disk = self._rules.disk
-        has_failed = database.failed_at is not None and _is_within(_HOUR, database.failed_at, record)
-        if has_failed and disk is not None and disk.free < record.size + _NEARLY_FULL:
+        failed_at = database.failed_at
+        has_just_failed = failed_at is not None and _is_published_within(_HOUR, failed_at, record)
+        is_nearly_full = disk is not None and disk.free < record.size + _NEARLY_FULL
+        if has_just_failed and is_nearly_full:
             # Trust the store's recent failure over our estimate. Only the store knows how much space its
             # reserve and its spare files leave.
             return False
-        if headroom := self._headroom(record):
+        headroom = self._headroom(record)
+        if headroom > 0:
             return self._rules.fits(record.kind, record.size + headroom)
         if self._rules.fits(record.kind, record.size):
             return True
@@ -273,14 +326,16 @@ class HiddenDeletions:
         extract to save much. Otherwise it is 0.
         """
         disk = self._rules.disk
+        if disk is None:
+            return 0
         shares = (deleted_share(kept, record) for kept in self._versions.predecessors_of(record.key))
         is_extract_large = max(shares, default=0.0) > _MAX_EXTRACTED_SHARE
-        if disk is None or not (is_extract_large or self._versions.is_ours(record)):
-            return 0
-        return int(_HEADROOM * (disk.used + disk.free))
+        if is_extract_large or self._versions.is_ours(record):
+            return int(_HEADROOM * (disk.used + disk.free))
+        return 0
 
     def rejected(self, record: Record) -> None:
-        """Undo the decision of `finalising`, because the store could not install the download `record`."""
+        """Undo the decision about the visible version, because the store could not install `record`."""
         visible = self._versions.visible(record.key)
         if visible is None:
             return
@@ -295,14 +350,13 @@ class HiddenDeletions:
         """Return a warning about the last database whose deleted games were not kept."""
         for key, database in reversed(self._databases.items()):
             visible = self._versions.visible(key)
-            losses = [(later, _MISSED) for _, later in database.gaps]
-            losses += [database.not_kept] if database.not_kept else []
-            if visible is None or not losses:
+            loss = database.latest_loss()
+            if visible is None or loss is None:
                 continue
-            record, obstacle = max(losses, key=lambda loss: loss[0].sequence)
-            if _is_within(_WARNING_TIME, record.life.published_at, visible):
-                text = f"games that were deleted from {key.text} were not kept here: {obstacle.cause}"
-                return [problem("deleted_games_not_kept", text, f"if you need such games, {obstacle.remedy}")]
+            if _is_published_within(_WARNING_TIME, loss.record.life.published_at, visible):
+                text = f"games that were deleted from {key.text} were not kept here: {loss.obstacle.cause}"
+                remedy = f"if you need such games, {loss.obstacle.remedy}"
+                return [problem("deleted_games_not_kept", text, remedy)]
         return []
 
 
@@ -312,34 +366,37 @@ def _has_missed_games(visible: Record, record: Record) -> bool:
     We hold a window of 1,000 games and go offline. The next version that we get reports 3,000 deletions, so
     we never had 2,000 of those games.
     """
-    return deleted_share(visible, record) > 1 and not has_deleted_games_of(visible.sequence, visible, record)
+    deleted_more_than_we_had = deleted_share(visible, record) > 1
+    return deleted_more_than_we_had and not has_deleted_games_of(visible.sequence, visible, record)
 
 
 def _may_add_games(record: Record, others: list[Record]) -> bool:
     """Return whether `record` may have games that its older and newer neighbours among `others` lack."""
     by_sequence = sorted(others, key=lambda other: other.sequence)
-    after = next((other for other in by_sequence if other.sequence > record.sequence), None)
-    if after is None or not descent(record, after).is_same_file:
+    successor = next((other for other in by_sequence if other.sequence > record.sequence), None)
+    if successor is None or not descent(record, successor).is_same_file:
         return True
-    if not deleted_between(record, after):
-        return descent(record, after).may_lack_data
-    return not any(
-        has_deleted_games_of(before.sequence, record, after) and descent(before, record).is_same_file
-        for before in by_sequence
-    )
+    if not deleted_between(record, successor):
+        return descent(record, successor).may_lack_data
+    # The successor has deleted some of its games, but an older version may have all of those.
+    for other in by_sequence:
+        if has_deleted_games_of(other.sequence, record, successor) and descent(other, record).is_same_file:
+            return False
+    return True
 
 
-def _remaining_gaps(arrived: Record, earlier: Record, later: Record) -> list[tuple[Record, Record]]:
-    """Return the gaps that remain between `earlier` and `later`, now that the version `arrived` is here.
+def _remaining_gaps(gap: _Gap, arrived: Record) -> list[_Gap]:
+    """Return what remains of a gap, now that the version `arrived` is here.
 
     We missed games between versions 10 and 40, and now receive 25. Games may still be missing between 10 and
     25, between 25 and 40, in both ranges or in neither.
     """
-    if not earlier.sequence < arrived.sequence < later.sequence:
-        return [(earlier, later)]
-    return [pair for pair in pairwise((earlier, arrived, later)) if _has_missed_games(*pair)]
+    if not gap.earlier.sequence < arrived.sequence < gap.later.sequence:
+        return [gap]
+    parts = (_Gap(gap.earlier, arrived), _Gap(arrived, gap.later))
+    return [part for part in parts if _has_missed_games(part.earlier, part.later)]
 
 
-def _is_within(span: int, time: int, record: Record) -> bool:
+def _is_published_within(span: int, time: int, record: Record) -> bool:
     """Return whether `record` was published less than `span` milliseconds before or after `time`."""
     return abs(record.life.published_at - time) < span

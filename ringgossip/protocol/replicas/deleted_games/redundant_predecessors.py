@@ -25,7 +25,7 @@ from ringgossip.protocol.replicas.deleted_games.rotated_files import RotatedFile
 from ringgossip.protocol.replicas.holdings.claims import blocking, claims_text
 from ringgossip.protocol.replicas.removal.guard import Guard
 
-INTERVAL: Final = 10.0
+INTERVAL: Final = 10.0  # seconds between rounds
 _REMEDY: Final = "`withdraw --up-to` on its author, and then `gc --force`, remove it"
 FORKED: Final = f"a restored or replaced machine published other content under this name; {_REMEDY}"
 _RETRY: Final = 600.0  # seconds until a comparison that failed is tried again
@@ -45,16 +45,19 @@ NOT_COMPARED: Final = Stays("it has not been compared yet")
 _OFFLOADED: Final = Stays(f"it was offloaded; {_REMEDY}")
 
 
-class _Compared(NamedTuple):
+class _ComparisonResult(NamedTuple):
     missing: GameId | None  # a game that the other versions lack; empty if they lack none; None: no result
     problem: str  # why the comparison failed; empty if it did not
 
 
-_CONTAINED: Final = _Compared(missing=(), problem="")  # The other versions have every game looked for.
+_CONTAINED: Final = _ComparisonResult(
+    missing=(), problem=""
+)  # The other versions have every game looked for.
+_NO_RESULT: Final = _ComparisonResult(missing=None, problem="")
 
 
 # One round over all predecessors. It yields a removal, or a comparison whose result it then receives.
-_Round = Generator[RemoveCopy | CompareGames, _Compared, None]
+_Round = Generator[RemoveCopy | CompareGames, _ComparisonResult, None]
 
 
 class RedundantPredecessors:
@@ -73,20 +76,25 @@ class RedundantPredecessors:
 
     def kept(self) -> list[tuple[Record, Stays]]:
         """Return the kept predecessors of databases, and offloaded files, each with why it stays."""
-        known = self._stays | self._claimed
-        return [
-            (record, _OFFLOADED if record.life.offloaded else known.get(record, NOT_COMPARED))
-            for record in self._records()
-        ]
+        reasons = self._stays | self._claimed
+        kept = []
+        for record in self._predecessors():
+            if record.life.offloaded:
+                kept.append((record, _OFFLOADED))
+            else:
+                kept.append((record, reasons.get(record, NOT_COMPARED)))
+        return kept
 
-    def _records(self) -> list[Record]:
+    def _predecessors(self) -> list[Record]:
         """Return the predecessors of files that change in place (`live` kinds), and the offloaded ones."""
         predecessors = self._versions.predecessors()
         return [record for record in predecessors if KINDS[record.kind].live or record.life.offloaded]
 
     def wake(self, now: float) -> Out:
         """Begin a round, or continue it after a removal."""
-        return [] if now < self._due else self.compared(missing=None, problem="", now=now)
+        if now < self._due:
+            return []
+        return self._advance_round(_NO_RESULT, now)
 
     def compared(self, missing: GameId | None, problem: str, now: float) -> Out:
         """Handle the result of `CompareGames`, and take the round's next step.
@@ -95,54 +103,71 @@ class RedundantPredecessors:
         `problem` says why the comparison failed. Returns the next comparison or removal; nothing at the
         round's end.
         """
+        return self._advance_round(_ComparisonResult(missing, problem), now)
+
+    def _advance_round(self, result: _ComparisonResult, now: float) -> Out:
+        """Resume the round with the result of its last step, or begin a new round; return its next step."""
         self._now = now
         try:
             if self._round is None:
-                self._round = self._consider_all()
+                self._round = self._run_round()
                 step = next(self._round)
             else:
-                step = self._round.send(_Compared(missing, problem))
+                step = self._round.send(result)
         except StopIteration:
             self._round = None
             self._due = now + INTERVAL
             return []
-        self._due = now if isinstance(step, RemoveCopy) else NEVER
+        if isinstance(step, RemoveCopy):
+            self._due = now  # A removal has no result, so `wake` continues the round.
+        else:
+            self._due = NEVER  # The comparison's result continues it.
         return [step]
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return self._due if self._round or self._versions.has_predecessors() else NEVER
+        if self._round is None and not self._versions.has_predecessors():
+            return NEVER
+        return self._due
 
-    def _consider_all(self) -> _Round:
-        """Run one round: yield the comparisons and removals for all predecessors, one at a time.
+    def _run_round(self) -> _Round:
+        """Yield the comparisons and removals for all predecessors, one at a time."""
+        predecessors = self._predecessors()
+        self._stays = {record: self._stays[record] for record in predecessors if record in self._stays}
+        self._claimed = {}
+        rotated_files = RotatedFiles(self._inventory, self._versions, self._guard)
+        by_artifact: dict[ArtifactKey, list[Record]] = {}
+        for record in predecessors:
+            by_artifact.setdefault(record.key, []).append(record)
+        for records in by_artifact.values():
+            yield from self._consider_artifact(records, rotated_files)
+
+    def _consider_artifact(self, predecessors: list[Record], rotated_files: RotatedFiles) -> _Round:
+        """Yield the comparisons and removals for the predecessors of one artifact.
 
         A file that is rotated every hour leaves thousands of predecessors. To keep the work linear, each is
         compared only with its neighbours and the oldest, and only the newest few with every new version.
         """
-        by_key: dict[ArtifactKey, list[Record]] = {}
-        kept = self._records()
-        self._stays = {record: self._stays[record] for record in kept if record in self._stays}
-        self._claimed = {}
-        other_names = RotatedFiles(self._inventory, self._versions, self._guard)
-        for record in kept:
-            by_key.setdefault(record.key, []).append(record)
-        for records in by_key.values():
-            # Try to remove the newest predecessor first. The oldest usually has the most games, so keeping it
-            # lets the others go.
-            records.sort(key=lambda record: -record.sequence)
-            newer: list[Record] = []
-            for index, record in enumerate(records, 1):
-                near = (*newer[-_NEIGHBOURS:], *records[index : index + _NEIGHBOURS], records[-1])
-                yield from self._consider(record, list(dict.fromkeys(near)), len(newer), other_names)
-                if self._inventory.holds(record):
-                    newer.append(record)
+        # Try to remove the newest predecessor first. The oldest usually has the most games, so keeping it
+        # lets the others go.
+        newest_first = sorted(predecessors, key=lambda record: -record.sequence)
+        oldest = newest_first[-1]
+        kept_so_far: list[Record] = []
+        for index, record in enumerate(newest_first):
+            newer = kept_so_far[-_NEIGHBOURS:]
+            older = newest_first[index + 1 : index + 1 + _NEIGHBOURS]
+            siblings = list(dict.fromkeys((*newer, *older, oldest)))
+            is_recent = len(kept_so_far) < _NEIGHBOURS
+            yield from self._consider(record, siblings, rotated_files, is_recent=is_recent)
+            if self._inventory.holds(record):
+                kept_so_far.append(record)
 
     def _consider(
-        self, record: Record, siblings: list[Record], newer: int, other_names: RotatedFiles
+        self, record: Record, siblings: list[Record], rotated_files: RotatedFiles, *, is_recent: bool
     ) -> _Round:
         """Propose the removal of a predecessor if it is redundant or outlived; otherwise note why it stays.
 
-        `siblings` are the predecessors to compare it with, and `newer` is the number of later predecessors.
+        `siblings` are the predecessors to compare it with. `is_recent` says that it is among the newest few.
 
         A name whose file is recreated every hour never expires, as each version restarts its lifetime. So an
         earlier file, or a predecessor of JSON Lines, is *outlived* once it is itself older than the lifetime.
@@ -152,21 +177,26 @@ class RedundantPredecessors:
             return
         claims = self._guard.claims(record, self._now)
         cause = Cause.OUTLIVED if self._endings.is_outlived(record) else Cause.REDUNDANT
-        if obstacle := blocking(claims, cause):
+        blocking_claims = blocking(claims, cause)
+        if blocking_claims:
             # A comparison reads whole files, so it waits until its result could be used.
-            self._claimed[record] = Stays(claims_text(obstacle))
-        elif cause is Cause.OUTLIVED:
-            yield self._removal(record, cause, "it has expired")
-        elif record.life.offloaded or record.is_folder:
-            self._stays[record] = Stays(FORKED)
-        elif twin := other_names.twin(record):
-            yield self._removal(record, cause, f"{twin.name} has the same games", within=(visible, twin))
-        else:
-            others = [
-                other for other in siblings if other != record and self._guard.can_stand_in(other, record)
-            ]
-            others += other_names.longer_lines(record)
-            yield from self._compare(record, visible, others, is_recent=newer < _NEIGHBOURS)
+            self._claimed[record] = Stays(claims_text(blocking_claims))
+            return
+        if cause is Cause.OUTLIVED:
+            yield self._propose_removal(record, cause, "it has expired")
+            return
+        if record.life.offloaded or record.is_folder:
+            self._stays[record] = Stays(FORKED)  # Neither is ever compared.
+            return
+        twin = rotated_files.identical_file(record)
+        if twin is not None:
+            yield self._propose_removal(
+                record, cause, f"{twin.name} has the same games", within=(visible, twin)
+            )
+            return
+        others = [other for other in siblings if other != record and self._guard.can_stand_in(other, record)]
+        others += rotated_files.longer_jsonl_files(record)
+        yield from self._compare(record, visible, others, is_recent=is_recent)
 
     def _compare(self, record: Record, visible: Record, siblings: list[Record], *, is_recent: bool) -> _Round:
         """Compare a predecessor with the other versions, unless its witness shows that it must stay.
@@ -174,32 +204,46 @@ class RedundantPredecessors:
         Yields its removal if `visible` and `siblings` together have all its games; otherwise notes why it
         stays. A witness is looked up in each new visible version only if the predecessor `is_recent`.
         """
-        before = self._stays.get(record, Stays(reason=""))
-        others = (visible, *siblings)
-        watched = others if is_recent or not before.witness else siblings
-        unchecked = tuple(other for other in watched if other.root not in before.checked)
-        if not unchecked or self._now < before.retry_at:
+        last_round = self._stays.get(record, Stays(reason=""))
+        if self._now < last_round.retry_at:
             return
-        found = _CONTAINED
-        if before.witness:
-            found = yield CompareGames(record, unchecked, before.witness)
-        if found == _CONTAINED:  # There is no witness, or it has turned up: compare all games.
-            found = yield CompareGames(record, others, witness=())
+        others = (visible, *siblings)
+        if last_round.witness and not is_recent:
+            to_check = tuple(siblings)
+        else:
+            to_check = others
+        unchecked = tuple(other for other in to_check if other.root not in last_round.checked)
+        if not unchecked:
+            return
 
-        if found == _CONTAINED:
-            reason = "all that it holds is in another version here"
-            yield self._removal(record, Cause.REDUNDANT, reason, others)
-        elif found.problem:
-            reason = f"it cannot be compared: {found.problem}"
+        if last_round.witness:
+            result = yield CompareGames(record, unchecked, last_round.witness)
+            if result != _CONTAINED:
+                self._note_why_it_stays(record, result, others)
+                return
+        # There is no witness, or it has turned up: compare all games.
+        result = yield CompareGames(record, others, witness=())
+        if result != _CONTAINED:
+            self._note_why_it_stays(record, result, others)
+            return
+        reason = "all that it holds is in another version here"
+        yield self._propose_removal(record, Cause.REDUNDANT, reason, within=others)
+
+    def _note_why_it_stays(
+        self, record: Record, result: _ComparisonResult, others: tuple[Record, ...]
+    ) -> None:
+        """Remember that a comparison has failed, or the game that `others` lack."""
+        if result.problem:
+            reason = f"it cannot be compared: {result.problem}"
             self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)
-        elif found.missing:
+        elif result.missing:
             checked = frozenset(other.root for other in others)
-            self._stays[record] = Stays(reason="", witness=found.missing, checked=checked)
+            self._stays[record] = Stays(reason="", witness=result.missing, checked=checked)
 
-    def _removal(
+    def _propose_removal(
         self, record: Record, cause: Cause, reason: str, within: tuple[Record, ...] = ()
     ) -> RemoveCopy:
-        """Return a removal, and note the reason that `kept` gives if the guard refuses it.
+        """Return a removal, and note the reason that users are given if the guard refuses it.
 
         `within` are the versions that have the predecessor's games.
         """

@@ -16,12 +16,19 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.removal.guard import Guard
 
-_MAX_COMPARED: Final = 4  # files that `longer_lines` returns
+_MAX_COMPARED: Final = 4  # files that `longer_jsonl_files` returns
 _MAX_VISITED: Final = 64  # files that it considers
 
 
-def _modified(record: Record) -> int:
+def _modified_ns(record: Record) -> int:
     return record.life.modified_ns
+
+
+def _expires_sooner(record: Record, *, than: Record) -> bool:
+    """Return whether `record` expires before the other version. An `expires_at` of 0 means never."""
+    if not record.expires_at:
+        return False
+    return not than.expires_at or record.expires_at < than.expires_at
 
 
 class RotatedFiles:
@@ -32,29 +39,36 @@ class RotatedFiles:
         self._versions = versions
         self._guard = guard
 
-    def twin(self, predecessor: Record) -> Record | None:
+    def identical_file(self, predecessor: Record) -> Record | None:
         """Return a version with the same content that can take a predecessor's place."""
-        twins = self._inventory.with_content(predecessor.root)
-        return next((twin for twin in twins if self._can_stand_in(twin, predecessor)), None)
+        for twin in self._inventory.with_content(predecessor.root):
+            if self._can_stand_in(twin, predecessor):
+                return twin
+        return None
 
-    def longer_lines(self, predecessor: Record) -> list[Record]:
+    def longer_jsonl_files(self, predecessor: Record) -> list[Record]:
         """Return a few larger JSON Lines files of the same author that may begin with the predecessor.
 
         We received `g.jsonl` with 90 lines. It got 10 more and was rotated, so `g.jsonl.1` has all its games
         but another hash. The files that were modified soonest after it come first. The caller compares the
         bytes.
         """
-        files = self._lines.get(predecessor.origin, []) if predecessor.is_jsonl else []
-        first = bisect_left(files, _modified(predecessor), key=_modified)
-        longer = (file for file in files[first : first + _MAX_VISITED] if file.size > predecessor.size)
-        by_root = {file.root: file for file in longer if self._can_stand_in(file, predecessor)}
-        return list(islice(by_root.values(), _MAX_COMPARED))
+        if not predecessor.is_jsonl:
+            return []
+        files = self._jsonl_by_author.get(predecessor.origin, [])
+        first = bisect_left(files, _modified_ns(predecessor), key=_modified_ns)
+        by_content: dict[bytes, Record] = {}
+        for file in files[first : first + _MAX_VISITED]:
+            if file.size > predecessor.size and self._can_stand_in(file, predecessor):
+                by_content[file.root] = file
+        return list(islice(by_content.values(), _MAX_COMPARED))
 
     @cached_property
-    def _lines(self) -> dict[str, list[Record]]:
+    def _jsonl_by_author(self) -> dict[str, list[Record]]:
         """The JSON Lines versions on this node, by author, sorted by modification time."""
         by_author: dict[str, list[Record]] = {}
-        for record in sorted((held for held in self._inventory.versions() if held.is_jsonl), key=_modified):
+        jsonl_files = [held for held in self._inventory.versions() if held.is_jsonl]
+        for record in sorted(jsonl_files, key=_modified_ns):
             by_author.setdefault(record.origin, []).append(record)
         return by_author
 
@@ -64,16 +78,16 @@ class RotatedFiles:
         `other` must have the same author and kind but another name, and expire no sooner. It must also be a
         replica that will stay: the newest version of its name here, or a predecessor published later.
         """
-        is_sibling = (other.kind, other.origin) == (predecessor.kind, predecessor.origin)
-        if not is_sibling or other.name == predecessor.name or not KINDS[other.kind].has_games:
+        if other.kind != predecessor.kind or other.origin != predecessor.origin:
+            return False
+        if other.name == predecessor.name or not KINDS[other.kind].has_games:
             return False
         if self._versions.is_ours(other):
             return False  # Our copy may be the user's file, which the next rotation deletes.
-        if other.expires_at and not 0 < predecessor.expires_at <= other.expires_at:
+        if _expires_sooner(other, than=predecessor):
             return False
         # Only the later of two predecessors can replace the other, so that every holder keeps the same one.
-        is_later = (
-            self._versions.is_predecessor(other) and other.life.published_at > predecessor.life.published_at
-        )
-        stays = is_later or self._versions.visible(other.key) == other
-        return stays and self._guard.can_stand_in(other, predecessor)
+        is_later = other.life.published_at > predecessor.life.published_at
+        is_later_predecessor = self._versions.is_predecessor(other) and is_later
+        will_stay = is_later_predecessor or self._versions.visible(other.key) == other
+        return will_stay and self._guard.can_stand_in(other, predecessor)
