@@ -7,7 +7,9 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules
 from ringgossip.protocol.policy.eligibility import disk_stops
 
-_PARTS: Final = 3  # One is for the newest files. The other two are for this node's share of the older ones.
+# The room is divided into parts: one for the newest files, and two for this node's share of the older ones.
+_PARTS: Final = 3
+_SIGNIFICANT_DIGITS: Final = 2
 _UNITS: Final = (("TB", 10**12), ("GB", 10**9), ("MB", 10**6))
 
 
@@ -16,15 +18,25 @@ def room_for_replicas(disk: DiskUse, rules: DiskRules, held: int) -> int:
 
     That is up to the level at which a full disk resumes, so the result also suits one that has stopped.
     """
-    without = DiskUse(disk.used, disk.free).grown(-min(held, disk.used))
-    return bisect_left(
-        range(without.free), True, key=lambda size: disk_stops(True, without.grown(size), rules)
-    )
+    without_replicas = DiskUse(disk.used, disk.free).grown(-min(held, disk.used))
+
+    def stays_stopped(size: int) -> bool:
+        return disk_stops(stopped=True, disk=without_replicas.grown(size), rules=rules)
+
+    # Binary search for the smallest size at which a stopped disk would not resume.
+    return bisect_left(range(without_replicas.free), True, key=stays_stopped)
 
 
 def keep_line(kind: str, room: int) -> str:
-    """Return the line for node.yaml that divides this room; empty if there is next to none."""
-    digits = str(room // _PARTS)
-    limit = int(digits[:2].ljust(len(digits), "0"))
-    sizes = (f"{limit / size:g} {unit}" for unit, size in _UNITS if limit >= size)
-    return next((f"keep: [{{kind: {kind}, bytes: {size}}}]" for size in sizes), "")
+    """Return a `keep:` line for node.yaml whose limit is a third of `room` bytes; empty below 1 MB."""
+    limit = _round_down(room // _PARTS)
+    for unit, unit_bytes in _UNITS:
+        if limit >= unit_bytes:
+            return f"keep: [{{kind: {kind}, bytes: {limit / unit_bytes:g} {unit}}}]"
+    return ""
+
+
+def _round_down(number: int) -> int:
+    """Return a number with only its leading digits: 12,345 becomes 12,000."""
+    digits = str(number)
+    return int(digits[:_SIGNIFICANT_DIGITS].ljust(len(digits), "0"))

@@ -49,19 +49,23 @@ class Candidate:
     refuses: Mapping[str, str] | None = field(default=None, hash=False)
     zone: str = ""
     leaving: bool = False  # It has begun a drain, and its machine may be destroyed at any time.
-    enrolled: bool = True  # It is no token node.
+    enrolled: bool = True  # False if it has joined with a token
     ranks: tuple[str, ...] = ()  # the kinds whose outranked versions it may not want: see `ranking.py`
     limits: tuple[str, ...] = ()  # the kinds of which there is more than its `keep:` allows
-    crowded: bool = False  # see `Rules.is_crowded`
+    crowded: bool = False  # It has `keep:`, and a disk so full that others should keep the older versions.
 
     def is_outside(self, zone: str) -> bool:
         """Return whether it is in another zone. A node without a zone is neither inside nor outside."""
-        return bool(zone and self.zone) and self.zone != zone
+        if not zone or not self.zone:
+            return False
+        return self.zone != zone
 
     @property
     def place(self) -> tuple[str, str | PeerId]:
         """The failure domain of its copies; equal for candidates that share a disk."""
-        return ("peer", self.peer) if self.storage_group is None else ("group", self.storage_group)
+        if self.storage_group is None:
+            return "peer", self.peer
+        return "group", self.storage_group
 
     @property
     def trains(self) -> bool:
@@ -111,6 +115,7 @@ class No:
 Verdict = Yes | No
 YES = Yes()
 _DEFAULT_RULES = DiskRules()
+_RESUME_FACTOR = 2  # A stopped disk resumes with this multiple of `min_free_bytes` and of the inode reserve.
 
 
 def disk_stops(stopped: bool, disk: DiskUse | None, rules: DiskRules) -> bool:
@@ -124,20 +129,25 @@ def disk_stops(stopped: bool, disk: DiskUse | None, rules: DiskRules) -> bool:
     """
     if disk is None:
         return False
-    if (
-        (disk.share * 100 > rules.stop_percent and disk.free < rules.min_free_bytes)
-        or (1 - disk.share) * 100 < rules.floor_percent
-        or disk.free < rules.floor_bytes
-        or disk.lacks_inodes(2 if stopped else 1)
-    ):
+    used_percent = disk.share * 100
+    free_percent = (1 - disk.share) * 100
+    if used_percent > rules.stop_percent and disk.free < rules.min_free_bytes:
         return True
-    relaxed = disk.share * 100 <= rules.resume_percent or disk.free >= 2 * rules.min_free_bytes
-    return stopped and not relaxed
+    if free_percent < rules.floor_percent or disk.free < rules.floor_bytes:
+        return True
+    if not stopped:
+        return disk.lacks_inodes()
+    if disk.lacks_inodes(_RESUME_FACTOR):
+        return True
+    may_resume = used_percent <= rules.resume_percent or disk.free >= _RESUME_FACTOR * rules.min_free_bytes
+    return not may_resume
 
 
 def disk_blocks(kind: str, disk: DiskUse, stopped: bool, rules: DiskRules) -> bool:
     """Return whether the disk blocks a kind. `stopped` is the result of `disk_stops`."""
-    return disk.free < rules.floor_bytes or (stopped and not KINDS[kind].essential)
+    if disk.free < rules.floor_bytes:
+        return True  # This blocks even the essential kinds.
+    return stopped and not KINDS[kind].essential
 
 
 def taken(peer: Candidate) -> tuple[str, ...] | None:
@@ -147,7 +157,11 @@ def taken(peer: Candidate) -> tuple[str, ...] | None:
     """
     if peer.role != "coordinator" or peer.receive is not None:
         return peer.receive
-    return (*(peer.want or ()), *(each.kind for each in peer.filters)) if peer.filters else peer.want
+    if not peer.filters:
+        return peer.want
+    whole_kinds = peer.want or ()
+    filtered_kinds = tuple(wanted.kind for wanted in peer.filters)
+    return (*whole_kinds, *filtered_kinds)
 
 
 def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -> Verdict:
@@ -160,19 +174,21 @@ def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -
         if code is None:
             return YES
         return No(code, f"{peer.name}: {CODES.get(code, 'it refuses this kind of data')}")
-    takes = taken(peer)
-    if peer.role == "coordinator" and (takes is None or kind not in takes):
+    allowed_kinds = taken(peer)
+    is_named = allowed_kinds is not None and kind in allowed_kinds
+    if peer.role == "coordinator" and not is_named:
         return No("coordinator", f"{peer.name} is a coordinator and its `receive:` does not name {kind}")
     if kind in peer.excluded:
         return No("excluded", f"{peer.name} is excluded from {kind}")
     if peer.state != "ready":
         return No("status", f"{peer.name} is {peer.state}, not ready")
-    if takes is not None and kind not in takes:
+    if allowed_kinds is not None and not is_named:
         return No("kind", f"`receive:` of {peer.name} does not name {kind}")
-    return _disk_allows(peer, kind, rules)
+    return _disk_verdict(peer, kind, rules)
 
 
-def _disk_allows(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
+def _disk_verdict(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
+    """Decide whether a peer's disk has room for a kind. A refusal names the limit that was reached."""
     disk = peer.disk
     if disk is None or not disk_blocks(kind, disk, peer.disk_stopped, rules):
         return YES
@@ -182,7 +198,7 @@ def _disk_allows(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
             f"only {bytes_text(disk.free)} are free on the disk of {peer.name}, which receives nothing below "
             f"{bytes_text(rules.floor_bytes)}",
         )
-    if disk.inodes is not None and disk.lacks_inodes(2):
+    if disk.inodes is not None and disk.lacks_inodes(_RESUME_FACTOR):
         return No("disk", f"the disk of {peer.name} has too many files: {disk.inodes.text}")
     return No(
         "disk",
@@ -194,7 +210,8 @@ def _disk_allows(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
 def may_push(sender: Candidate, receiver: Candidate, kind: str) -> Verdict:
     """Decide whether to push a kind: `receiver` must be eligible and not share the sender's disk."""
     verdict = may_receive(receiver, kind)
-    if verdict and sender.storage_group is not None and sender.storage_group == receiver.storage_group:
+    shares_disk = sender.storage_group is not None and sender.storage_group == receiver.storage_group
+    if verdict and shares_disk:
         return No(
             "storage_group",
             f"{receiver.name} reads the disk of {sender.name} (storage group {sender.storage_group})",
@@ -204,5 +221,9 @@ def may_push(sender: Candidate, receiver: Candidate, kind: str) -> Verdict:
 
 def refusals(me: Candidate, kinds: Iterable[str], rules: DiskRules) -> Mapping[str, str]:
     """Return this node's refusals as kind -> code, to advertise in its metadata."""
-    verdicts = ((kind, may_receive(me, kind, rules)) for kind in kinds)
-    return {kind: verdict.code for kind, verdict in verdicts if isinstance(verdict, No)}
+    codes = {}
+    for kind in kinds:
+        verdict = may_receive(me, kind, rules)
+        if isinstance(verdict, No):
+            codes[kind] = verdict.code
+    return codes

@@ -22,13 +22,21 @@ from ringgossip.protocol.membership.node_metadata import (
     MemberFacts,
     unknown_kinds,
 )
-from ringgossip.protocol.policy.eligibility import (
-    Candidate,
-)
+from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.ranking import RANKED_KINDS
 from ringgossip.protocol.settings import RuleSettings
 
-_MAX_CANDIDATES = 64
+_MAX_CANDIDATES = 64  # in the cache
+_MAX_USED_SHARE = 0.99  # A share of 1 would divide by zero in `_advertised_disk`.
+
+
+def _advertised_disk(facts: MemberFacts) -> DiskUse | None:
+    """Return a member's disk usage in bytes, if known. Its metadata has the used share and the free bytes."""
+    if facts.disk_used is None or facts.disk_free is None:
+        return None
+    used_share = min(facts.disk_used, _MAX_USED_SHARE)
+    used_bytes = round(facts.disk_free * used_share / (1 - used_share))
+    return DiskUse(used_bytes, facts.disk_free)
 
 
 class Members:
@@ -57,12 +65,16 @@ class Members:
         member = self._member(peer)
         if member is None:
             return None
-        known = self._candidates.get(peer)
-        if known is None or known[0] is not member:
-            known = self._candidates[peer] = member, self._read_meta(member)
-            if len(self._candidates) > _MAX_CANDIDATES:
-                del self._candidates[next(iter(self._candidates))]
-        return known[1]
+        if peer in self._candidates:
+            cached_member, cached_candidate = self._candidates[peer]
+            if cached_member is member:
+                return cached_candidate
+        candidate = self._read_meta(member)
+        self._candidates[peer] = member, candidate
+        if len(self._candidates) > _MAX_CANDIDATES:
+            oldest = next(iter(self._candidates))
+            del self._candidates[oldest]
+        return candidate
 
     def _read_meta(self, member: Member) -> Candidate:
         """Build a `Candidate` from a member's metadata.
@@ -70,11 +82,8 @@ class Members:
         `facts.abilities` is a set of words that the member advertises, such as `leaving` or `ranks:models`.
         `membership/node_metadata.py` lists them.
         """
-        peer, facts = member.peer, member.facts
-        disk = None
-        if facts.disk_used is not None and facts.disk_free is not None:
-            share = min(facts.disk_used, 0.99)
-            disk = DiskUse(round(facts.disk_free * share / (1 - share)), facts.disk_free)
+        peer = member.peer
+        facts = member.facts
         return Candidate(
             member.name,
             peer,
@@ -85,7 +94,7 @@ class Members:
             priority=member.name in self._settings().priority_nodes,
             provider=facts.provider or provider_of(member.name),
             storage_group=facts.storage_group,
-            disk=disk,
+            disk=_advertised_disk(facts),
             want=facts.wants,
             filters=filters_of(facts.abilities),
             reader=self.reader(peer),
@@ -103,17 +112,26 @@ class Members:
 
     def is_inside(self, peer: PeerId) -> bool:
         """Return whether a member is in our zone."""
-        member = self._member(peer) if self._facts().zone else None
-        return member is not None and member.facts.zone == self._facts().zone
+        our_zone = self._facts().zone
+        if not our_zone:
+            return False
+        member = self._member(peer)
+        return member is not None and member.facts.zone == our_zone
 
     def is_outside(self, peer: PeerId) -> bool:
         """Return whether a member is in another zone; never if it, or this node, has no zone."""
-        member = self._member(peer) if self._facts().zone else None
-        return member is not None and member.facts.zone not in ("", self._facts().zone)
+        our_zone = self._facts().zone
+        if not our_zone:
+            return False
+        member = self._member(peer)
+        if member is None or not member.facts.zone:
+            return False
+        return member.facts.zone != our_zone
 
     def reader_of(self, certificate: NodeCertificate) -> Reader | None:
         """Return what restricts the reads of a certificate's holder; None if it may read everything."""
-        excluded = self._settings().excluded(certificate.name) if self._settings().exclude else ()
+        settings = self._settings()
+        excluded = settings.excluded(certificate.name) if settings.exclude else ()
         if certificate.reads is None and not excluded:
             return None
         return Reader(certificate.name, certificate.reads, excluded)
@@ -121,14 +139,18 @@ class Members:
     def reader(self, peer: PeerId) -> Reader | None:
         """Like `reader_of`, for a member. None also if its certificate is unknown."""
         certificate = self._certificate(peer)
-        return None if certificate is None else self.reader_of(certificate)
+        if certificate is None:
+            return None
+        return self.reader_of(certificate)
 
     def read_refusal(self, peer: PeerId, record: Record) -> str:
         """Return the reason code why a member may not read a version; empty if it may."""
         reader = self.reader(peer)
-        return (
-            "" if reader is None or reader.name == record.origin else reader.refusal(record.kind, record.name)
-        )
+        if reader is None:
+            return ""
+        if reader.name == record.origin:
+            return ""  # An author may always read its own versions.
+        return reader.refusal(record.kind, record.name)
 
     def may_name_bases(self, peer: PeerId, record: Record) -> bool:
         """Return whether our requests to a member may carry hashes of delta bases, which identify data."""
@@ -138,15 +160,20 @@ class Members:
     def limit_of(self, peer: PeerId) -> Limit:
         """Return the bandwidth limit for a peer, which applies in each direction."""
         member = self._member(peer)
-        name = "" if member is None else member.name
-        provider = provider_of(name) if member is None else member.facts.provider or provider_of(name)
+        if member is None:
+            name = ""
+            provider = provider_of(name)
+        else:
+            name = member.name
+            provider = member.facts.provider or provider_of(name)
         return peer_limit(name, provider, self._settings().bandwidth)
 
     def compresses(self, peer: PeerId) -> bool:
         """Return whether both this node and the member support compressed chunks."""
         member = self._member(peer)
-        ours = COMPRESSION in self._facts().abilities
-        return ours and member is not None and COMPRESSION in member.facts.abilities
+        if COMPRESSION not in self._facts().abilities:
+            return False
+        return member is not None and COMPRESSION in member.facts.abilities
 
     def accepts_planes(self, peer: PeerId) -> bool:
         """Return whether this member decodes chunks that are sent as byte planes."""

@@ -3,6 +3,9 @@
 The priority of a request is stored alongside. A requested artifact is wanted regardless of this node's role,
 for as long as it is listed. An evicted version, or an older one, is not pulled again unless it is
 under-replicated or requested.
+
+Three more tables describe this node's own publications: the versions whose files are not here (`DETACHED`),
+the outdated files of a disk that was restored (`OVERTAKEN`), and the models that it has overwritten.
 """
 
 from ringgossip.config.settings import PRIORITIES
@@ -14,7 +17,7 @@ from ringgossip.protocol.flag_rows import FlagRows, replaced_models, store_repla
 ASKED = "asked"
 EVICTED = "evicted"
 EXPECTED = "expected"  # requested before it was published; an empty origin matches any origin
-URGENCY = "priority"  # flag for a request's priority, stored as its index in `PRIORITIES` plus one
+PRIORITY = "priority"  # of a request; stored as `_priority_as_number`
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
 DETACHED = "offloaded"  # a version of ours whose file is not here: offloaded, or lost with a disk
 OVERTAKEN = "overtaken"  # what this disk published before it was restored; stored as a prefix of the root
@@ -27,11 +30,18 @@ _MAX_EVICTED = 2_000_000
 _MAX_REPLACED = 10_000  # a week of one save a minute
 
 
-def _number_of(root: bytes) -> int:
-    return int.from_bytes(root[:7], "big") + 1  # It must fit an SQLite integer, and 0 deletes the row.
+def _root_as_number(root: bytes) -> int:
+    """Return a prefix of a root as a flag's value. It must fit an SQLite integer, and 0 deletes the row."""
+    return int.from_bytes(root[:7], "big") + 1
 
 
-def _digest(key: ArtifactKey, root: bytes) -> str:
+def _priority_as_number(priority: str) -> int:
+    """Return a priority as a flag's value. These begin at 1, because 0 deletes the row."""
+    return PRIORITIES.index(priority) + 1
+
+
+def _content_digest(key: ArtifactKey, root: bytes) -> str:
+    """Return a short id for one content of one artifact."""
     return hash_bytes(key.hash + root)[:8].hex()
 
 
@@ -40,10 +50,10 @@ class PersistedFlags:
 
     def __init__(self, restored: FlagRows = ()) -> None:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
-            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, PINNED, DETACHED, OVERTAKEN)
+            flag: {} for flag in (ASKED, EVICTED, EXPECTED, PRIORITY, PINNED, DETACHED, OVERTAKEN)
         }
         rows = list(restored)
-        self._replaced = replaced_models(rows)
+        self._replaced = replaced_models(rows)  # `_content_digest` -> serial number, oldest first
         for key, flag, sequence in rows:
             if flag in self._tables:
                 self._tables[flag][key] = sequence
@@ -62,7 +72,9 @@ class PersistedFlags:
 
     def pin(self, key: ArtifactKey, pinned: bool) -> list[Effect | Notice]:
         """Set or clear a pin."""
-        return self._put(PINNED, key, 1) if pinned else self._forget(PINNED, key)
+        if pinned:
+            return self._put(PINNED, key, 1)
+        return self._forget(PINNED, key)
 
     def is_detached(self, key: ArtifactKey) -> bool:
         """Return whether the next file of this name will not descend from our newest version."""
@@ -70,11 +82,15 @@ class PersistedFlags:
 
     def detach(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
         """Record that the file of this version is not here; with 0, that another has taken its name."""
-        return self._put(DETACHED, key, sequence) if sequence else self._forget(DETACHED, key)
+        if sequence == 0:
+            return self._forget(DETACHED, key)
+        return self._put(DETACHED, key, sequence)
 
     def overtake(self, key: ArtifactKey, root: bytes) -> list[Effect | Notice]:
         """Record that this node has published a later version than the file with `root` on this disk."""
-        return [] if self.is_overtaken(key) else self._put(OVERTAKEN, key, _number_of(root))
+        if self.is_overtaken(key):
+            return []
+        return self._put(OVERTAKEN, key, _root_as_number(root))
 
     def forget_overtaken(self, key: ArtifactKey) -> list[Effect | Notice]:
         """Record that this disk has published new content under a name."""
@@ -85,31 +101,36 @@ class PersistedFlags:
         return key in self._tables[OVERTAKEN]
 
     def is_overtaken_content(self, key: ArtifactKey, root: bytes) -> bool:
-        """Return whether `root` is the content of that file."""
-        return self._tables[OVERTAKEN].get(key) == _number_of(root)
+        """Return whether `root` is the content of the outdated file that this disk last published."""
+        return self._tables[OVERTAKEN].get(key) == _root_as_number(root)
 
     def note_replaced(self, record: Record) -> list[Effect | Notice]:
         """Record that this node has overwritten a model, so that it recognises a backup of it."""
-        digest = _digest(record.key, record.root)
-        rank = next(reversed(self._replaced.values()), 0) + 1
-        self._replaced.pop(digest, None)
-        self._replaced[digest] = rank
-        out: list[Effect | Notice] = [store_replaced_model(digest, rank)]
+        digest = _content_digest(record.key, record.root)
+        last_serial = next(reversed(self._replaced.values()), 0)
+        serial = last_serial + 1
+        self._replaced.pop(digest, None)  # A known digest moves to the end.
+        self._replaced[digest] = serial
+        out: list[Effect | Notice] = [store_replaced_model(digest, serial)]
         if len(self._replaced) > _MAX_REPLACED:
             oldest = next(iter(self._replaced))
             del self._replaced[oldest]
-            out.append(store_replaced_model(oldest, 0))
+            out.append(store_replaced_model(oldest, 0))  # 0 deletes the row.
         return out
 
     def was_replaced(self, key: ArtifactKey, root: bytes) -> bool:
         """Return whether an earlier version of one of our models had this content."""
-        return _digest(key, root) in self._replaced
+        return _content_digest(key, root) in self._replaced
 
     def ask(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
         """Record a request for this version or a later one, and cancel any earlier eviction."""
-        level = PRIORITIES.index(priority) + 1
-        urgency = [] if priority == "normal" else self._put(URGENCY, record.key, level)
-        return [*self._put(ASKED, record.key, record.sequence), *urgency, *self._forget(EVICTED, record.key)]
+        priority_effects: list[Effect | Notice] = []
+        if priority != "normal":
+            priority_effects = self._put(PRIORITY, record.key, _priority_as_number(priority))
+        out = self._put(ASKED, record.key, record.sequence)
+        out += priority_effects
+        out += self._forget(EVICTED, record.key)
+        return out
 
     def was_asked(self, key: ArtifactKey) -> bool:
         """Return whether any version of an artifact was requested here."""
@@ -121,20 +142,26 @@ class PersistedFlags:
 
     def met(self, record: Record) -> tuple[bool, list[Effect | Notice]]:
         """Clear the expectations that `record` satisfies; return whether there were any, and effects."""
-        table = self._tables[EXPECTED]
+        expected = self._tables[EXPECTED]
+        if not expected:
+            return False, []
+        key_of_any_origin = record.key._replace(origin="")
         out: list[Effect | Notice] = []
-        for key in (record.key, record.key._replace(origin="")) if table else ():
-            if 0 < table.get(key, 0) <= record.sequence:
+        for key in (record.key, key_of_any_origin):
+            if 0 < expected.get(key, 0) <= record.sequence:
                 out += self._forget(EXPECTED, key)
-        return bool(out), out
+        was_expected = bool(out)
+        return was_expected, out
 
     def asked(self) -> list[tuple[ArtifactKey, int, str]]:
         """Return the requests as (artifact, sequence, priority)."""
-        urgency, normal = self._tables[URGENCY], PRIORITIES.index("normal") + 1
-        return [
-            (key, sequence, PRIORITIES[(urgency.get(key, normal) - 1) % len(PRIORITIES)])
-            for key, sequence in self._tables[ASKED].items()
-        ]
+        return [(key, sequence, self._priority_of(key)) for key, sequence in self._tables[ASKED].items()]
+
+    def _priority_of(self, key: ArtifactKey) -> str:
+        number = self._tables[PRIORITY].get(key)
+        if number is None:
+            return "normal"
+        return PRIORITIES[(number - 1) % len(PRIORITIES)]  # A stored number out of range wraps around.
 
     def evict(self, record: Record) -> list[Effect | Notice]:
         """Record an eviction, and clear any earlier request for the artifact."""
@@ -150,20 +177,26 @@ class PersistedFlags:
 
     def forget_request(self, key: ArtifactKey) -> list[Effect | Notice]:
         """Clear an artifact's request."""
-        return [*self._forget(ASKED, key), *self._forget(URGENCY, key)]
+        return [*self._forget(ASKED, key), *self._forget(PRIORITY, key)]
 
-    def _put(self, flag: str, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
+    def _put(self, flag: str, key: ArtifactKey, number: int) -> list[Effect | Notice]:
+        """Set a flag, unless it already has this number or a higher one. Return the effects that store it."""
         table = self._tables[flag]
-        if table.get(key, 0) >= sequence:
+        if table.get(key, 0) >= number:
             return []
-        # When the table is full, drop the oldest entry, so that new flags still take effect.
+        out: list[Effect | Notice] = []
         limit = _MAX_EVICTED if flag == EVICTED else _MAX_ENTRIES
-        oldest = next(iter(table)) if key not in table and len(table) >= limit else None
-        out = [] if oldest is None else self._forget(flag, oldest)
-        table[key] = sequence
-        return [*out, Remember(key, flag, sequence)]
+        if key not in table and len(table) >= limit:
+            # Drop the oldest entry of a full table, so that new flags still take effect.
+            oldest = next(iter(table))
+            out += self._forget(flag, oldest)
+        table[key] = number
+        out.append(Remember(key, flag, number))
+        return out
 
     def _forget(self, flag: str, key: ArtifactKey) -> list[Effect | Notice]:
-        if self._tables[flag].pop(key, None) is None:
+        table = self._tables[flag]
+        if key not in table:
             return []
-        return [Remember(key, flag, 0)]
+        del table[key]
+        return [Remember(key, flag, 0)]  # 0 deletes the row.

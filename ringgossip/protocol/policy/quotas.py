@@ -9,6 +9,7 @@ fill the disk with versions that it never serves completely.
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from math import inf
 from typing import NamedTuple
 
 from ringgossip._base.text import bytes_text, count_text, names_text
@@ -47,21 +48,29 @@ class FullAccount(NamedTuple):
 
 @dataclass(slots=True)
 class _Download:
+    """A download that is charged to its accounts."""
+
     record: Record
-    growth: int
-    before: bytes  # the root of an earlier, unfinished version, whose chunks this one may reuse
+    growth: int  # the bytes charged
+    earlier_root: bytes  # of an unfinished version whose chunks this one may reuse; empty if there is none
 
 
 @dataclass(slots=True)
 class _Waiting:
+    """The versions that wait for room in one account."""
+
     records: dict[ArtifactKey, Record] = field(default_factory=dict)
-    room: float | None = None  # the account's room when none of them fitted; None if unchecked
+    insufficient_room: float | None = None  # the account's room when none of them fitted; None if unchecked
 
 
 def charge_of(record: Record) -> int:
     """Return the bytes that a version counts for."""
-    on_disk = record.metadata.get(DISK_BYTES) if record.is_folder else None
-    return max(record.size, _MIN_CHARGE, on_disk if type(on_disk) is int else 0)
+    charge = max(record.size, _MIN_CHARGE)
+    if record.is_folder:
+        bytes_on_disk = record.metadata.get(DISK_BYTES)
+        if type(bytes_on_disk) is int:
+            return max(charge, bytes_on_disk)
+    return charge
 
 
 class Quotas:
@@ -79,51 +88,78 @@ class Quotas:
 
     # --- accounts ---------------------------------------------------------------------------------
 
-    def _accounts(self, record: Record) -> list[Account]:
+    def _token_account(self, record: Record) -> Account | None:
+        """Return the account of the token with which a version's author has joined, if it used one."""
         signer = self._rules.catalog.certificate(record.signer)
         if signer is None or signer.grant is None:
+            return None
+        return Account(signer.grant.token, is_token=True)
+
+    def _accounts(self, record: Record) -> list[Account]:
+        """Return the accounts to which a version is charged, whether or not they have a limit."""
+        token_account = self._token_account(record)
+        if token_account is None:
             return [Account(record.origin)]
-        return [Account(record.origin), Account(signer.grant.token, is_token=True)]
+        return [Account(record.origin), token_account]
 
     def _limits(self, record: Record) -> Iterator[tuple[Account, int]]:
         """Yield the accounts that limit a version, each with its limit in bytes."""
-        quota, disk = self._rules.settings.quota, self._rules.disk
+        quota = self._rules.settings.quota
+        disk = self._rules.disk
         if record.origin == self._rules.myself().name:
             return
-        origin, *token = self._accounts(record)
+        token_account = self._token_account(record)
         if quota.bytes_per_origin is not None:
-            yield origin, quota.bytes_per_origin
-        elif token and disk is not None:
-            yield origin, (disk.used + disk.free) // 2
-        if token and quota.bytes_per_token is not None:
-            yield token[0], quota.bytes_per_token
+            yield Account(record.origin), quota.bytes_per_origin
+        elif token_account is not None and disk is not None:
+            # By default, a token node may fill half of this disk.
+            yield Account(record.origin), (disk.used + disk.free) // 2
+        if token_account is not None and quota.bytes_per_token is not None:
+            yield token_account, quota.bytes_per_token
 
     def _charge(self, record: Record, amount: int) -> None:
+        """Add `amount` bytes to each account of a version. A negative amount is a refund."""
         for account in self._accounts(record):
-            used = self._used[account] = self._used.get(account, 0) + amount
-            if used <= 0:
-                del self._used[account]
+            used = self._used.get(account, 0) + amount
+            if used > 0:
+                self._used[account] = used
+            else:
+                self._used.pop(account, None)
 
     def held(self, record: Record, is_held: bool) -> None:
         """Charge a version that is now complete here, or refund one that no longer is."""
-        self._charge(record, charge_of(record) if is_held else -charge_of(record))
+        if not is_held:
+            self._charge(record, -charge_of(record))
+            return
+        self._charge(record, charge_of(record))
         download = self._downloads.get(record.key)
-        if is_held and download is not None and download.record.sequence <= record.sequence:
+        if download is not None and download.record.sequence <= record.sequence:
             self.discard(record.key)  # The store deletes the partial files of earlier versions itself.
 
     def _growth(self, record: Record) -> int:
-        replaced = self._replaced_by(record)
-        return max(0, charge_of(record) - sum(map(charge_of, replaced)))
+        """Return the bytes that a version adds: its charge, less that of the versions that it replaces."""
+        refund = sum(charge_of(replaced) for replaced in self._replaced_by(record))
+        return max(0, charge_of(record) - refund)
+
+    def _download_charge(self, account: Account, key: ArtifactKey) -> int:
+        """Return the bytes that an artifact's unfinished download has already been charged in an account."""
+        download = self._downloads.get(key)
+        if download is None or account not in self._accounts(download.record):
+            return 0
+        return download.growth
 
     def _used_without(self, account: Account, key: ArtifactKey) -> int:
-        download = self._downloads.get(key)
-        own = download.growth if download and account in self._accounts(download.record) else 0
-        return self._used.get(account, 0) - own
+        """Return an account's used bytes, not counting the unfinished download of this artifact."""
+        return self._used.get(account, 0) - self._download_charge(account, key)
 
-    def _exceeded(self, record: Record) -> tuple[Account, int] | None:
+    def _exceeded_limit(self, record: Record) -> tuple[Account, int] | None:
+        """Return the first account that has no room for a version, and its limit; None if the version fits.
+
+        A version that adds no bytes always fits.
+        """
         for account, limit in self._limits(record):
             growth = self._growth(record)
-            if growth and self._used_without(account, record.key) + growth > limit:
+            if growth > 0 and self._used_without(account, record.key) + growth > limit:
                 return account, limit
         return None
 
@@ -135,21 +171,26 @@ class Quotas:
 
     def is_short(self, record: Record) -> bool:
         """Return whether an account of this held version is over its limit, or has no room for another."""
-        return any(
-            account in self._waiting or self._used.get(account, 0) + charge_of(record) > limit
-            for account, limit in self._limits(record)
-        )
+        for account, limit in self._limits(record):
+            if account in self._waiting:
+                return True
+            if self._used.get(account, 0) + charge_of(record) > limit:
+                return True
+        return False
 
     def verdict(self, record: Record) -> Verdict:
         """Return whether a version that we lack fits into the quotas."""
-        exceeded = self._exceeded(record)
+        exceeded = self._exceeded_limit(record)
         if exceeded is None:
             return YES
         account, limit = exceeded
-        whose = f"the nodes of {account.name}, such as {record.origin}," if account.is_token else account.name
+        if account.is_token:
+            authors = f"the nodes of {account.name}, such as {record.origin},"
+        else:
+            authors = account.name
         return No(
             "quota",
-            f"{whose} would exceed `quota.{account.setting}` of {bytes_text(limit)} on "
+            f"{authors} would exceed `quota.{account.setting}` of {bytes_text(limit)} on "
             f"{self._rules.myself().name}: {bytes_text(self._used_without(account, record.key))} are stored, "
             f"and this version adds {bytes_text(self._growth(record))}",
         )
@@ -158,13 +199,17 @@ class Quotas:
 
     def begin(self, record: Record) -> list[bytes]:
         """Charge a download that fits; return the roots whose partial files must now be deleted."""
-        roots = [root for root in self.discard(record.key) if root != record.root]
-        if next(self._limits(record), None) is None:
+        partial_roots = self.discard(record.key)
+        has_limit = next(self._limits(record), None) is not None
+        if not has_limit:
             return []
+        # Of the other versions' partial files, the latest stays: this download may reuse its chunks.
+        other_roots = [root for root in partial_roots if root != record.root]
+        earlier_root = other_roots[0] if other_roots else b""
         growth = self._growth(record)
-        self._downloads[record.key] = _Download(record, growth, roots[0] if roots else b"")
+        self._downloads[record.key] = _Download(record, growth, earlier_root)
         self._charge(record, growth)
-        return roots[1:]
+        return other_roots[1:]
 
     def discard(self, key: ArtifactKey) -> list[bytes]:
         """Refund an artifact's download; return the roots of its partial files, the latest first."""
@@ -172,51 +217,64 @@ class Quotas:
         if download is None:
             return []
         self._charge(download.record, -download.growth)
-        return [root for root in (download.record.root, download.before) if root]
+        return [root for root in (download.record.root, download.earlier_root) if root]
 
     # --- waiting ----------------------------------------------------------------------------------
 
     def hold(self, record: Record, now: float) -> bool:
-        """Keep a version that does not fit; return whether it is the first of its account to wait."""
-        exceeded = self._exceeded(record)
+        """Queue a version that does not fit; return whether it is the first of its account to wait."""
+        exceeded = self._exceeded_limit(record)
         assert exceeded is not None
+        account, _ = exceeded
         self.leave(record.key)
-        account = self._waits_for[record.key] = exceeded[0]
-        first = account not in self._waiting
+        self._waits_for[record.key] = account
+        is_first = account not in self._waiting
         waiting = self._waiting.setdefault(account, _Waiting())
-        waiting.records[record.key], waiting.room = record, None
+        waiting.records[record.key] = record
+        waiting.insufficient_room = None
         self.check_at = min(self.check_at, now + _RECHECK)
-        return first
+        return is_first
 
     def leave(self, key: ArtifactKey) -> None:
-        """Stop keeping an artifact's version, if one is waiting."""
-        if (account := self._waits_for.pop(key, None)) is not None:
+        """Remove an artifact's version from the queue, if one is waiting."""
+        account = self._waits_for.pop(key, None)
+        if account is not None:
             del self._waiting[account].records[key]
 
     def take_fitting(self, now: float) -> list[Record]:
         """Remove and return the waiting versions for which their account has room by now."""
         if now < self.check_at:
             return []
-        found = []
+        fitting: list[Record] = []
         for account, waiting in list(self._waiting.items()):
-            if not waiting.records:
+            if waiting.records:
+                fitting += self._take_fitting_of(account, waiting)
+            else:
                 del self._waiting[account]
-                continue
-            room = self._limit_of(account, waiting) - self._used.get(account, 0)
-            if room == waiting.room:
-                continue
-            waiting.room = room
-            for record in list(waiting.records.values()):
-                begun = self._used.get(account, 0) - self._used_without(account, record.key)
-                if (growth := self._growth(record)) == 0 or growth - begun <= room:
-                    room, waiting.room = room - growth, None
-                    self.leave(record.key)
-                    found.append(record)
         self.check_at = now + _RECHECK if self._waiting else NEVER
-        return found
+        return fitting
+
+    def _take_fitting_of(self, account: Account, waiting: _Waiting) -> list[Record]:
+        """Remove and return those of one account's waiting versions that fit into its room together."""
+        room = self._limit_of(account, waiting) - self._used.get(account, 0)
+        if room == waiting.insufficient_room:
+            return []
+        fitting = []
+        for record in list(waiting.records.values()):
+            already_charged = self._download_charge(account, record.key)
+            growth = self._growth(record)
+            if growth == 0 or growth - already_charged <= room:
+                room -= growth
+                self.leave(record.key)
+                fitting.append(record)
+        waiting.insufficient_room = None if fitting else room
+        return fitting
 
     def _limit_of(self, account: Account, waiting: _Waiting) -> float:
-        return dict(self._limits(next(iter(waiting.records.values())))).get(account, float("inf"))
+        """Return the limit of an account with waiting versions; infinity if it no longer has one."""
+        any_record = next(iter(waiting.records.values()))
+        limit_by_account = dict(self._limits(any_record))
+        return limit_by_account.get(account, inf)
 
     def waiting(self) -> list[Record]:
         """Return the versions that wait for room."""
@@ -224,15 +282,22 @@ class Quotas:
 
     def problems(self) -> list[Problem]:
         """Return one problem for the origins and tokens whose new versions wait for room."""
-        if not (full := self.full()):
+        full_accounts = self.full()
+        if not full_accounts:
             return []
-        account, used, limit, origins, waiting = full[0]
-        who = f"{account.name} ({names_text(origins)})" if account.is_token else account.name
-        needed = sum(map(self._growth, self._waiting[account].records.values()))
-        others = f", as did {names_text([one.account.name for one in full[1:]])}" if full[1:] else ""
+        first, *others = full_accounts
+        account = first.account
+        headline = account.name
+        if account.is_token:
+            headline += f" ({names_text(first.origins)})"
+        headline += " reached its quota"
+        if others:
+            headline += f", as did {names_text([other.account.name for other in others])}"
+        needed = sum(self._growth(record) for record in self._waiting[account].records.values())
+        artifacts_are = count_text(first.waiting, "artifact is", "artifacts are")
         text = (
-            f"{who} reached its quota{others}: {bytes_text(used)} of {bytes_text(limit)} are stored, and "
-            f"{count_text(waiting, 'artifact is', 'artifacts are')} waiting for {bytes_text(needed)} more"
+            f"{headline}: {bytes_text(first.used)} of {bytes_text(first.limit)} are stored, and "
+            f"{artifacts_are} waiting for {bytes_text(needed)} more"
         )
         remedy = f"raise `quota: {{{account.setting}: ...}}` in node.yaml, or remove some of its data"
         if getattr(self._rules.settings.quota, account.setting) is None:
@@ -241,14 +306,14 @@ class Quotas:
 
     def full(self) -> list[FullAccount]:
         """Return the accounts for which versions are waiting."""
-        return [
-            FullAccount(
-                account,
-                self._used.get(account, 0),
-                int(limit),
-                tuple(dict.fromkeys(key.origin for key in waiting.records)),
-                len(waiting.records),
-            )
-            for account, waiting in self._waiting.items()
-            if waiting.records and (limit := self._limit_of(account, waiting)) < float("inf")
-        ]
+        full_accounts = []
+        for account, waiting in self._waiting.items():
+            if not waiting.records:
+                continue
+            limit = self._limit_of(account, waiting)
+            if limit == inf:
+                continue  # The limit was lifted, so the next check releases these versions.
+            used = self._used.get(account, 0)
+            origins = tuple(dict.fromkeys(key.origin for key in waiting.records))
+            full_accounts.append(FullAccount(account, used, int(limit), origins, len(waiting.records)))
+        return full_accounts

@@ -28,7 +28,7 @@ from ringgossip.content.sidecars import bundle_key, is_bundle, subject_of
 from ringgossip.protocol.core import NEVER, Out, RankChanged
 
 RANKED_KINDS: Final = ("models", "npz")
-_PLACES: Final = 2
+_MAX_LEADING: Final = 2  # the winner, and one version to go back to
 _DELAY: Final = 1.0  # seconds to wait, so that one pass handles all records of a save
 
 _Name = tuple[str, str]  # kind and name
@@ -53,32 +53,37 @@ class Ranking:
         self._catalog = catalog
         self._current = current
         self._standings: dict[_Name, _Standing] = {}  # only for the names with an outranked version
-        self._pointers: dict[ArtifactKey, Target] = {}  # the listed ones
-        self._targets: Counter[Target] = Counter()
+        self._pointers: dict[ArtifactKey, Target] = {}  # the target of each listed pointer
+        self._pointer_counts: Counter[Target] = Counter()  # how many of those pointers have each target
         self._lost_files: dict[_Author, set[str]] = {}  # names whose newest version has no living holder
         # The names whose ranking depends on whether an author's save is whole.
         self._dependants: dict[_Author, dict[_Name, None]] = {}
-        self._stale: dict[_Name, None] = {}
+        self._names_to_rank: dict[_Name, None] = {}
         self._due = NEVER
 
     def restore(self, newest: Record, now: float) -> None:
         """Load one record of the restored catalog, which must be complete."""
-        is_ranked = (newest.kind, newest.name) in self._standings
-        if target_of(newest) or (newest.kind in RANKED_KINDS and not is_ranked):
+        needs_ranking = newest.kind in RANKED_KINDS and (newest.kind, newest.name) not in self._standings
+        is_pointer = target_of(newest) is not None
+        if needs_ranking or is_pointer:
             self.changed(newest, now)
 
     # --- queries ----------------------------------------------------------------------------------
 
     def is_outranked(self, record: Record) -> bool:
         """Return whether a version's artifact is outranked. An author's older versions share its rank."""
-        return bool(self._standings) and record.origin in self._standing_of(record).outranked
+        if not self._standings:
+            return False
+        return record.origin in self._standing_of(record).outranked
 
     def leading(self, outranked: Record) -> tuple[Record, ...]:
         """Return the versions that outrank this one, the winner first."""
         return self._standing_of(outranked).leading
 
     def _standing_of(self, record: Record) -> _Standing:
-        name = subject_of(record.name) if is_bundle(record) else record.name
+        name = record.name
+        if is_bundle(record):
+            name = subject_of(name)  # Sidecars follow their file.
         return self._standings.get((record.kind, name), _UNCONTESTED)
 
     # --- inputs -----------------------------------------------------------------------------------
@@ -86,48 +91,64 @@ class Ranking:
     def changed(self, record: Record, now: float) -> Out:
         """Rank a name again, because this artifact has a new record, has ended, or was lost or found."""
         out = Out()
-        if record.kind not in RANKED_KINDS and not (record.key in self._pointers or target_of(record)):
-            return out
+        if record.kind not in RANKED_KINDS:
+            is_or_was_pointer = record.key in self._pointers or target_of(record) is not None
+            if not is_or_was_pointer:
+                return out
         newest = self._catalog.in_memory(record.key.hash) or record
         for target in self._note_pointer(newest):
-            out += self._rank(target.kind, target.name) + self._rank(target.kind, f"{target.name}/")
+            out += self._rank(target.kind, target.name)
+            out += self._rank(target.kind, f"{target.name}/")  # The target may be a folder.
         if record.kind in RANKED_KINDS and not is_bundle(newest):
-            self._note_file(newest, now)
+            self._note_whether_lost(newest)
+            self._schedule_dependants(newest, now)
             out += self._rank(record.kind, record.name)
         return out
 
     def _note_pointer(self, newest: Record) -> list[Target]:
         """Note what an artifact points to now; return its previous target and its present one."""
         targets = []
-        if (before := self._pointers.pop(newest.key, None)) is not None:
-            self._targets[before] -= 1
-            if not self._targets[before]:
-                del self._targets[before]
-            targets.append(before)
-        target = target_of(self._current(newest) or newest)
+        old_target = self._pointers.pop(newest.key, None)
+        if old_target is not None:
+            self._pointer_counts[old_target] -= 1
+            if self._pointer_counts[old_target] == 0:
+                del self._pointer_counts[old_target]
+            targets.append(old_target)
+        target = target_of(self._current_or_newest(newest))
         if target is not None and target.kind in RANKED_KINDS and not self._catalog.unlisted(newest):
             self._pointers[newest.key] = target
-            self._targets[target] += 1
+            self._pointer_counts[target] += 1
             targets.append(target)
         return targets
 
-    def _note_file(self, newest: Record, now: float) -> None:
-        """Note whether a file is lost, and schedule the names whose saves it may complete or tear."""
+    def _note_whether_lost(self, newest: Record) -> None:
+        """Update `_lost_files` for one artifact."""
         author = newest.kind, newest.origin
-        lost = self._lost_files.pop(author, set())
-        lost.discard(newest.name)
+        lost_names = self._lost_files.pop(author, set())
         if self._current(newest) != newest and not self._catalog.unlisted(newest):
-            lost.add(newest.name)
-        if lost:
-            self._lost_files[author] = lost
-        if dependants := self._dependants.pop(author, None):
-            self._stale |= dependants
+            lost_names.add(newest.name)
+        else:
+            lost_names.discard(newest.name)
+        if lost_names:
+            self._lost_files[author] = lost_names
+
+    def _schedule_dependants(self, newest: Record, now: float) -> None:
+        """Rank the names soon whose saves may have gained or lost this file."""
+        author = newest.kind, newest.origin
+        dependants = self._dependants.pop(author, None)
+        if dependants:
+            self._names_to_rank |= dependants
             self._due = min(self._due, now + _DELAY)
 
     def wake(self, now: float) -> Out:
         """Rank the names again whose saves have changed."""
-        stale, self._stale, self._due = self._stale, {}, NEVER
-        return [notice for name in stale for notice in self._rank(*name)]
+        names = self._names_to_rank
+        self._names_to_rank = {}
+        self._due = NEVER
+        out = Out()
+        for kind, name in names:
+            out += self._rank(kind, name)
+        return out
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
@@ -143,38 +164,61 @@ class Ranking:
         after = self._standing_among(listed) if len(listed) > 1 else _UNCONTESTED
         if after.outranked:
             self._standings[kind, name] = after
-        files = [ArtifactKey(kind, origin, name) for origin in sorted(before.outranked ^ after.outranked)]
-        records = (catalog.in_memory(key.hash) for key in (*files, *map(bundle_key, files)))
-        return [RankChanged(record) for record in records if record and not catalog.unlisted(record)]
+        changed_authors = before.outranked.symmetric_difference(after.outranked)
+        file_keys = [ArtifactKey(kind, origin, name) for origin in sorted(changed_authors)]
+        bundle_keys = [bundle_key(key) for key in file_keys]
+        out = Out()
+        for key in file_keys + bundle_keys:
+            record = catalog.in_memory(key.hash)
+            if record is not None and not catalog.unlisted(record):
+                out.append(RankChanged(record))
+        return out
+
+    def _current_or_newest(self, newest: Record) -> Record:
+        """Return an artifact's current version, or its newest record if the artifact is lost."""
+        return self._current(newest) or newest
 
     def _standing_among(self, listed: list[Record]) -> _Standing:
-        leading: dict[bytes, Record] = {}  # by content
+        """Return the ranking of a name, given the newest record of each of its authors."""
+        leading_by_root: dict[bytes, Record] = {}
         outranked = set()
-        for newest in sorted(listed, key=lambda newest: precedence(self._current(newest) or newest)):
+        best_first = sorted(listed, key=lambda newest: precedence(self._current_or_newest(newest)))
+        for newest in best_first:
             current = self._current(newest)
             version = current or newest
-            if len(leading) == _PLACES or version.root in leading:
-                if not self._is_exempt(newest) and not self._is_exempt(version):
+            is_redundant = len(leading_by_root) == _MAX_LEADING or version.root in leading_by_root
+            if is_redundant:
+                if not self._is_never_outranked(newest) and not self._is_never_outranked(version):
                     outranked.add(newest.origin)
-            elif current is not None:
-                if current.life.partners:
-                    self._dependants.setdefault(newest.key[:2], {})[newest.kind, newest.name] = None
-                if not self._may_be_torn(current):
-                    leading[current.root] = current
-        return _Standing(tuple(leading.values()), frozenset(outranked))
+                continue
+            if current is None:
+                continue  # A lost version cannot lead.
+            if current.life.partners:
+                # The version was saved with other files. Rank its name again when the author's files change.
+                dependants = self._dependants.setdefault((newest.kind, newest.origin), {})
+                dependants[newest.kind, newest.name] = None
+            if not self._may_lack_partner(current):
+                leading_by_root[current.root] = current
+        return _Standing(tuple(leading_by_root.values()), frozenset(outranked))
 
-    def _is_exempt(self, record: Record) -> bool:
+    def _is_never_outranked(self, record: Record) -> bool:
+        """Return whether a version is pinned, offloaded, kept with `versions`, or a pointer's target."""
         life = record.life
         if life.pinned or life.offloaded or life.last_offloaded or life.versions > 1:
             return True
-        return bool(self._targets) and Target.of(record.kind, record.name, record.root.hex()) in self._targets
+        if not self._pointer_counts:
+            return False
+        return Target.of(record.kind, record.name, record.root.hex()) in self._pointer_counts
 
-    def _may_be_torn(self, record: Record) -> bool:
+    def _may_lack_partner(self, record: Record) -> bool:
         """Return whether a file that was saved with this version may be lost, or was never published.
 
         A record names only a few files of its save, so any lost file of its author counts. A wrong yes costs
         each reader one more version.
         """
-        partners = (record.key._replace(name=name) for name in partners_of(record))
-        has_lost_files = (record.kind, record.origin) in self._lost_files
-        return any(has_lost_files or self._catalog.get(key) is None for key in partners)
+        partner_keys = [record.key._replace(name=name) for name in partners_of(record)]
+        if not partner_keys:
+            return False
+        if (record.kind, record.origin) in self._lost_files:
+            return True
+        return any(self._catalog.get(key) is None for key in partner_keys)

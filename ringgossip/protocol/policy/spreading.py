@@ -28,7 +28,8 @@ from ringgossip.protocol.policy.weights import (
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.strategies import Plan
 
-_POOL = 64  # gossip partners are drawn by weight from at most this many members
+_MAX_POOL = 64  # gossip partners are drawn by weight from at most this many members
+_RANDOM_BITS = 24  # drawn for each step of a shuffle
 
 
 class _Policy(Protocol):
@@ -63,67 +64,98 @@ class Spreading:
         self._alive = alive
         self._rng = rng
         self._choose = choose
-        self._turns: Turns[PeerId] = Turns()
+        self._push_turns: Turns[PeerId] = Turns()
         self._partner_turns: Turns[PeerId] = Turns()
         self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
 
     def push_targets(self, record: Record, now: float) -> tuple[list[PeerId], Out]:
         """Return the peers to push a version of ours to, and events for peers that refuse it."""
-        games = record.metadata.get("games_completed")
-        if not is_pushed(
-            record.kind, games if isinstance(games, int) else None, self._policy.settings.min_games
-        ):
+        if not is_pushed(record.kind, _completed_games(record), self._policy.settings.min_games):
             return [], []
-        me, out = self._policy.myself(), Out()
+        me = self._policy.myself()
         candidates = []
         for candidate in self._policy.holders(record):
             if candidate.peer == self._policy.me or self._policy.is_remembered(candidate.peer):
                 continue
             if may_push(me, candidate, record.kind):
                 candidates.append(candidate)
-        out += self._report_refusals(record.kind)
+        out = self._report_refusals(record.kind)
 
         def weight(candidate: Candidate) -> float:
             return self._policy.weights.push(candidate, record, now)
 
-        chosen = push_targets(self._policy.plan(record.kind), candidates, weight, self._turns, self._rng)
+        plan = self._policy.plan(record.kind)
+        chosen = push_targets(plan, candidates, weight, self._push_turns, self._rng)
         return [candidate.peer for candidate in chosen], out
 
     def _report_refusals(self, kind: str) -> Out:
         """Emit `PushRefused`, once per reason, for each peer that wants this kind but refuses it now."""
         out = Out()
         for peer in self._alive():
-            candidate = None if peer == self._policy.me else self._members.candidate(peer)
+            if peer == self._policy.me:
+                continue
+            candidate = self._members.candidate(peer)
             if candidate is None or kind not in wanted_kinds(candidate):
                 continue
             verdict = may_receive(candidate, kind)
-            code = verdict.code if isinstance(verdict, No) else ""
-            if code != self._refused.get((peer, kind), "") and isinstance(verdict, No):
-                out.append(Tell(PushRefused(candidate.name, kind, code, verdict.sentence)))
-            self._refused[peer, kind] = code
+            if not isinstance(verdict, No):
+                self._refused[peer, kind] = ""  # Its next refusal is reported again.
+                continue
+            if verdict.code != self._refused.get((peer, kind), ""):
+                out.append(Tell(PushRefused(candidate.name, kind, verdict.code, verdict.sentence)))
+            self._refused[peer, kind] = verdict.code
         return out
 
     def refusal_heard(self, peer: PeerId, kind: str, code: str) -> Out:
         """Handle a peer's refusal of a kind; emit `PushRefused` unless it was already reported."""
         member = self._member(peer)
-        before, self._refused[peer, kind] = self._refused.get((peer, kind), ""), code
-        if member is None or before == code:
+        reported_code = self._refused.get((peer, kind), "")
+        self._refused[peer, kind] = code
+        if member is None or code == reported_code:
             return []
-        return [Tell(PushRefused(member.name, kind, code, f"{member.name}: {CODES.get(code, code)}"))]
+        sentence = f"{member.name}: {CODES.get(code, code)}"
+        return [Tell(PushRefused(member.name, kind, code, sentence))]
 
     def partners(self, count: int) -> list[PeerId]:
         """Return up to `count` gossip partners, drawn with probability proportional to weight."""
         others = [peer for peer in self._alive() if peer != self._policy.me]
         if self._choose is not None:
-            names = {member.name: peer for peer in others if (member := self._member(peer)) is not None}
-            return [names[name] for name in self._choose(list(names), count)]
-        weights = [self._policy.weights.partner(peer) for peer in others[:_POOL]]
-        uneven = len(set(weights)) > 1
-        taken = _POOL if uneven or len(others) > _POOL else count
-        for place in range(min(taken, len(others))):
-            other = place + (self._rng.getrandbits(24) * (len(others) - place) >> 24)
-            others[place], others[other] = others[other], others[place]
-        pool = {peer: self._policy.weights.partner(peer) for peer in others[:taken]}
-        if len(set(pool.values())) <= 1:
+            return self._partners_chosen_by(self._choose, others, count)
+        # First draw a pool uniformly, and then the partners from that pool by weight.
+        pool_size = self._pool_size(others, count)
+        self._shuffle_front(others, pool_size)
+        weights = {peer: self._policy.weights.partner(peer) for peer in others[:pool_size]}
+        are_weights_equal = len(set(weights.values())) <= 1
+        if are_weights_equal:
             return others[:count]
-        return self._partner_turns.draw(pool, count, self._rng)
+        return self._partner_turns.draw(weights, count, self._rng)
+
+    def _partners_chosen_by(self, choose: Choose, others: list[PeerId], count: int) -> list[PeerId]:
+        """Return the partners that `choose` selects from the names of the other members."""
+        peer_by_name = {}
+        for peer in others:
+            member = self._member(peer)
+            if member is not None:
+                peer_by_name[member.name] = peer
+        return [peer_by_name[name] for name in choose(list(peer_by_name), count)]
+
+    def _pool_size(self, others: list[PeerId], count: int) -> int:
+        """Return from how many members to draw `count` partners by weight."""
+        distinct_weights = {self._policy.weights.partner(peer) for peer in others[:_MAX_POOL]}
+        if len(others) <= _MAX_POOL and len(distinct_weights) <= 1:
+            return count  # All members weigh the same, so the uniform draw is enough.
+        return _MAX_POOL
+
+    def _shuffle_front(self, peers: list[PeerId], count: int) -> None:
+        """Move `count` uniformly drawn peers to the front of the list: a partial Fisher-Yates shuffle."""
+        for index in range(min(count, len(peers))):
+            remaining = len(peers) - index
+            offset = (self._rng.getrandbits(_RANDOM_BITS) * remaining) >> _RANDOM_BITS  # in range(remaining)
+            drawn = index + offset
+            peers[index], peers[drawn] = peers[drawn], peers[index]
+
+
+def _completed_games(record: Record) -> int | None:
+    """Return the number of completed games that a version's metadata states, if it does."""
+    games = record.metadata.get("games_completed")
+    return games if isinstance(games, int) else None

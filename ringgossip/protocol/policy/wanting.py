@@ -1,11 +1,11 @@
 """Decide which of the eligible peers should hold an artifact.
 
-A peer wants an artifact that it may receive if (a) its role wants the kind or one of its filters matches, (b)
-it was chosen as a holder because (a) yields too few copies, or (c) it was requested there. Each peer decides
-locally from the same node metadata, and all reach the same answer: weighted rendezvous hashing needs
-no coordination, and when a member leaves only its copies move. *Incumbents*, which already hold the
-artifact, come before the hash, so nothing moves when a member joins. An absent holder that repair
-waits for (`replicas/redundancy/absent_holders.py`) keeps its place.
+A peer wants an artifact that it may receive if (a) it is a taker: its role wants the kind, or one of its
+filters matches, (b) it was chosen as a backup holder because the takers are too few, or (c) it was requested
+there. Each peer decides locally from the same node metadata, and all reach the same answer: weighted
+rendezvous hashing needs no coordination, and when a member leaves only its copies move. The incumbents, which
+already hold the artifact, come before the hash, so nothing moves when a member joins. No member is chosen
+instead of an `awaited` one: an absent holder that repair waits for (`replicas/redundancy/absent_holders.py`).
 
 Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
@@ -20,7 +20,6 @@ Source: Schindelhauer and Schomaker 2005, "Weighted distributed hash tables" (th
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from itertools import islice
 from math import log
 
 from ringgossip._base.bounded import put_newest
@@ -40,6 +39,7 @@ _MAX_CHOSEN = 256  # artifacts whose ranking is cached
 _MAX_NARROWED = 64  # combinations of matching filters whose census is cached
 
 Incumbents = tuple[tuple[PeerId, int], ...]  # the holders of an artifact, each with its highest sequence
+_Domain = tuple[str, str | PeerId]  # a failure domain: one peer, or one storage group
 
 
 @frozen
@@ -79,12 +79,14 @@ def _why_taken(peer: Candidate) -> str:
     # Metadata lists the resulting kinds whether or not `want:` was set, and omits kinds that the node does
     # not know. So compare with the role's defaults.
     refuses = peer.refuses or {}
-    usual = [kind for kind in wanted_kinds(replace(peer, want=None)) if refuses.get(kind) != "unknown_kind"]
-    if peer.want is None or list(peer.want) == usual:
+    role_kinds = wanted_kinds(replace(peer, want=None))
+    default_kinds = [kind for kind in role_kinds if refuses.get(kind) != "unknown_kind"]
+    if peer.want is None or list(peer.want) == default_kinds:
         if "training" in peer.role:
             return "as a training node it takes"
-        named = " (one of `priority_nodes`, which count as training nodes)" if peer.trains else ""
-        return f"as a {peer.role} node{named} it takes"
+        if peer.trains:
+            return f"as a {peer.role} node (one of `priority_nodes`, which count as training nodes) it takes"
+        return f"as a {peer.role} node it takes"
     if peer.role == "coordinator":
         return "a coordinator, but its `receive:` or `want:` names"
     return "its `want:` names"
@@ -92,11 +94,15 @@ def _why_taken(peer: Candidate) -> str:
 
 def first_match(filters: Iterable[Filter], record: Record) -> Filter | None:
     """Return the first filter that a version passes. Sidecars pass with their file."""
-    of_kind = [each for each in filters if each.kind == record.kind]
-    if not of_kind:
+    filters_of_kind = [wanted for wanted in filters if wanted.kind == record.kind]
+    if not filters_of_kind:
         return None
-    name, metadata = subject_of(record.name), record.metadata
-    return next((each for each in of_kind if each.matches(record.kind, name, metadata)), None)
+    name = subject_of(record.name)
+    metadata = record.metadata
+    for wanted in filters_of_kind:
+        if wanted.matches(record.kind, name, metadata):
+            return wanted
+    return None
 
 
 def selects(peer: Candidate, record: Record) -> bool:
@@ -127,8 +133,43 @@ def _draw(key: bytes, peer: PeerId) -> float:
     for _ in range(2):
         mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
         mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & _MASK
-        mixed = (mixed ^ (mixed >> 31)) + 0x9E3779B97F4A7C15 & _MASK
+        mixed = ((mixed ^ (mixed >> 31)) + 0x9E3779B97F4A7C15) & _MASK
     return log((mixed + 0.5) / 2**64)
+
+
+def _group_by_filters(members: Iterable[Candidate], kind: str) -> dict[tuple[Filter, ...], list[PeerId]]:
+    """Group the members that want only a part of a kind by their filters. Many have the same."""
+    groups: dict[tuple[Filter, ...], list[PeerId]] = {}
+    for member in members:
+        if member.filters and kind not in wanted_kinds(member):
+            groups.setdefault(member.filters, []).append(member.peer)
+    return groups
+
+
+def _group_by_read_rights(members: Iterable[Candidate], kind: str) -> dict[Reader, list[PeerId]]:
+    """Group the members that may not read all of a kind by their rights. Those of one token have the same."""
+    groups: dict[Reader, list[PeerId]] = {}
+    for member in members:
+        if member.reader is not None and not member.reader.may_read_kind(kind):
+            rights = member.reader._replace(name="")
+            groups.setdefault(rights, []).append(member.peer)
+    return groups
+
+
+def _zones_with_none_outside(zones: set[str], members: Iterable[Candidate]) -> set[str]:
+    """Return those of `zones` outside which none of `members` is. A member without a zone does not count."""
+    occupied = {member.zone for member in members if member.zone}
+    return {zone for zone in zones if occupied.issubset({zone})}
+
+
+def _first_lasting_outside(
+    zone: str, ranked: Iterable[Candidate], used_domains: set[_Domain]
+) -> Candidate | None:
+    """Return the first member outside a zone that is not ephemeral, and whose failure domain is unused."""
+    for member in ranked:
+        if not member.ephemeral and member.place not in used_domains and member.is_outside(zone):
+            return member
+    return None
 
 
 class Census:
@@ -151,83 +192,95 @@ class Census:
         barred: Iterable[tuple[PeerId, str]] = (),
         releasing: frozenset[PeerId] = frozenset(),
     ) -> None:
+        self.kind = kind
+        self.copies = copies
         self.releasing = releasing
         self._matched = dict(matched)
         self._barred = dict(barred)
-        self.kind = kind
-        self.copies = copies
         self._members = {member.peer: member for member in members}
         # Sort, so that the result does not depend on the order in which members joined.
-        order = sorted(self._members.values(), key=lambda member: member.peer)
-        self._by_name = {member.name: member for member in order}
+        everyone = sorted(self._members.values(), key=lambda member: member.peer)
+        self._by_name = {member.name: member for member in everyone}
         eligible = [
-            member for member in order if may_receive(member, kind) and member.peer not in self._barred
+            member for member in everyone if may_receive(member, kind) and member.peer not in self._barred
         ]
         self._takers = [member for member in eligible if self._takes(member)]
+        self._peers_by_filters = _group_by_filters(eligible, kind)
+        self._peers_by_read_rights = _group_by_read_rights(everyone, kind)
+
         # The members that would release an outranked version, also if their disks accept nothing just now.
         self.rankers = frozenset(
-            member.peer for member in order if kind in member.ranks and self._takes(member)
+            member.peer for member in everyone if kind in member.ranks and self._takes(member)
         )
-        self.limiters = frozenset(member.peer for member in order if kind in member.limits)
+        # The members that have reached a limit of their `keep:`.
+        self.limiters = frozenset(member.peer for member in everyone if kind in member.limits)
         self._enrolled_consumers = {
             member.name
-            for member in order
+            for member in everyone
             if member.enrolled and (self._takes(member) or member.peer in releasing)
         }
-        # The members that want only a part of the kind, by their filters; many have the same.
-        self._selective: dict[tuple[Filter, ...], list[PeerId]] = {}
-        for member in eligible:
-            if member.filters and kind not in wanted_kinds(member):
-                self._selective.setdefault(member.filters, []).append(member.peer)
-        # The members that may not read everything, by their restrictions; all of one token have the same.
-        self._restricted: dict[Reader, list[PeerId]] = {}
-        for member in order:
-            if member.reader is not None and not member.reader.may_read_kind(kind):
-                self._restricted.setdefault(member.reader._replace(name=""), []).append(member.peer)
-        self._narrowed: dict[object, Census] = {}
-        self._taken = {member.place for member in self._takers}
-        self._ranked: dict[bytes, list[Candidate]] = {}  # cache of `_by_hash`, by key hash
+
+        # Backup holders are chosen from the failure domains that have no taker, and spot nodes come last.
+        taker_domains = {member.place for member in self._takers}
+        self._backup_weights = {
+            member.peer: holder_worth(member).value
+            for member in eligible
+            if member.place not in taker_domains
+        }
+        if releasing:  # No holder may remove its copy because of those on ephemeral nodes.
+            self._counted_domains = {member.place for member in self._takers if not member.ephemeral}
+            self._spots = {member.peer for member in eligible if member.ephemeral}
+        else:
+            self._counted_domains = taker_domains
+            self._spots = {member.peer for member in eligible if is_spot(member, kind)}
+        self._non_spot_domains: set[_Domain] = set()  # needed only if there are spot nodes
+        if self._spots:
+            self._non_spot_domains = {member.place for member in eligible if member.peer not in self._spots}
+
+        # If no taker is outside an author's zone, a lasting node outside it gets a copy, if there is one.
+        self._zones_needing_outside_copy: set[str] = set()
+        if copies:
+            zones = {member.zone for member in everyone if member.zone}
+            self._zones_needing_outside_copy = _zones_with_none_outside(zones, self._takers)
+        lasting = [member for member in eligible if not member.ephemeral]
+        self._confined_zones = _zones_with_none_outside(self._zones_needing_outside_copy, lasting)
+
+        self._narrowed: dict[object, Census] = {}  # cache of `narrowed` and `of_keepers`
+        self._ranked: dict[bytes, list[Candidate]] = {}  # cache of `_backups_by_hash`, by key hash
         # Cache of the verdict for each member whose role wants this kind; it holds for every artifact.
         self._by_role: dict[PeerId, Wanted] = {}
-        self._spare = [
-            (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
-        ]
-        self._spots = {member.peer for member in eligible if is_spot(member, kind)}
-        if releasing:  # No holder may remove its copy because of those on ephemeral nodes.
-            self._taken = {member.place for member in self._takers if not member.ephemeral}
-            self._spots = {member.peer for member in eligible if member.ephemeral}
-        steady = [member for member in eligible if member.peer not in self._spots]
-        # The zones with no taker outside them, and those among them with no lasting node outside either.
-        zones = {member.zone for member in order}
-        takers = {member.zone for member in self._takers}
-        lasting = {member.zone for member in eligible if not member.ephemeral}
-        self._exposed = {zone for zone in zones if zone and copies and takers <= {"", zone}}
-        self._confined = {zone for zone in self._exposed if lasting <= {"", zone}}
-        self._steady = {member.place for member in steady} if len(steady) < len(eligible) else None
 
     def _takes(self, member: Candidate) -> bool:
+        """Return whether a member wants these artifacts for itself, without being chosen or asked."""
         is_selected = member.peer in self._matched or self.kind in wanted_kinds(member)
         return is_selected and member.peer not in self.releasing
 
     def narrowed(self, record: Record) -> "Census":
         """Return the census for one version, given the members' filters and read rights."""
-        if not self._selective and not self._restricted:
+        if not self._peers_by_filters and not self._peers_by_read_rights:
             return self
-        matched = tuple(
-            (peer, found)
-            for filters, peers in self._selective.items()
-            if (found := first_match(filters, record)) is not None
-            for peer in peers
-        )
-        codes = tuple(reader.refusal(self.kind, record.name) for reader in self._restricted)
-        if not matched and not any(codes):
+        matched = self._filter_matches(record)
+        refusal_codes = tuple(rights.refusal(self.kind, record.name) for rights in self._peers_by_read_rights)
+        if not matched and not any(refusal_codes):
             return self
-        if (matched, codes) not in self._narrowed:
-            groups = zip(self._restricted.values(), codes, strict=True)
-            barred = [(peer, code) for peers, code in groups if code for peer in peers]
+        cache_key = matched, refusal_codes
+        if cache_key not in self._narrowed:
+            barred: list[tuple[PeerId, str]] = []
+            for peers, code in zip(self._peers_by_read_rights.values(), refusal_codes, strict=True):
+                if code:
+                    barred += [(peer, code) for peer in peers]
             census = Census(self.kind, self.members(), self.copies, matched, barred)
-            put_newest(self._narrowed, (matched, codes), census, _MAX_NARROWED)
-        return self._narrowed[matched, codes]
+            put_newest(self._narrowed, cache_key, census, _MAX_NARROWED)
+        return self._narrowed[cache_key]
+
+    def _filter_matches(self, record: Record) -> tuple[tuple[PeerId, Filter], ...]:
+        """Return the members that want a version because of a filter, each with that filter."""
+        matches: list[tuple[PeerId, Filter]] = []
+        for filters, peers in self._peers_by_filters.items():
+            matching_filter = first_match(filters, record)
+            if matching_filter is not None:
+                matches += [(peer, matching_filter) for peer in peers]
+        return tuple(matches)
 
     def of_keepers(self, releasing: frozenset[PeerId]) -> "Census":
         """Return this census for a version that the members in `releasing` would rather not hold.
@@ -240,7 +293,8 @@ class Census:
         if not releasing:
             return self
         if releasing not in self._narrowed:
-            matched, barred = self._matched.items(), self._barred.items()
+            matched = self._matched.items()
+            barred = self._barred.items()
             census = Census(self.kind, self.members(), max(1, self.copies), matched, barred, releasing)
             put_newest(self._narrowed, releasing, census, _MAX_NARROWED)
         return self._narrowed[releasing]
@@ -254,21 +308,21 @@ class Census:
         order is that of `chosen`, with two differences. A full disk that has the version can keep it. And the
         hash has no weights: those follow the free space, which changes while the holders evict.
         """
-        held = dict(incumbents)
+        held_sequence = dict(incumbents)
         ranked = sorted(
             holders,
             key=lambda member: (
-                member.peer in self.releasing,
-                member.ephemeral,
-                -held.get(member.peer, 0),
-                member.crowded,
-                member.crowded and not may_receive(member, self.kind),
-                -rendezvous(key, member.peer, 1.0),
+                member.peer in self.releasing,  # First those that want the version anyway,
+                member.ephemeral,  # then lasting nodes,
+                -held_sequence.get(member.peer, 0),  # holders of later versions,
+                member.crowded,  # disks with room,
+                member.crowded and not may_receive(member, self.kind),  # crowded ones that still receive,
+                -rendezvous(key, member.peer, 1.0),  # and the highest score.
             ),
         )
         if self.needs_enrolled_keeper(origin, ranked):
-            best = next((member for member in ranked if member.enrolled), None)
-            ranked.sort(key=lambda member: member is not best)
+            best_enrolled = next((member for member in ranked if member.enrolled), None)
+            ranked.sort(key=lambda member: member is not best_enrolled)  # Move it to the front.
         return ranked
 
     def needs_enrolled_keeper(self, origin: str, holders: Iterable[Candidate]) -> bool:
@@ -286,92 +340,126 @@ class Census:
 
     def missing(self, origin: str) -> int:
         """Return how many holders must be chosen in addition to those whose role wants the kind."""
-        home = self._by_name.get(origin)
-        taken = len(self._taken) - (home is not None and home.place in self._taken)
-        return max(0, self.copies - taken)
+        author = self._by_name.get(origin)
+        copies_on_takers = len(self._counted_domains)
+        if author is not None and author.place in self._counted_domains:
+            copies_on_takers -= 1
+        return max(0, self.copies - copies_on_takers)
 
     def without_spots(self, copies: int, but: Iterable[str]) -> int:
         """Cap `copies` at the number of non-spot failure domains, excluding those of the nodes in `but`."""
-        if self._steady is None:
+        if not self._spots:
             return copies
-        own = {self._by_name[name].place for name in but if name in self._by_name}
-        return min(copies, len(self._steady) - len(own & self._steady))
+        excluded_domains = {self._by_name[name].place for name in but if name in self._by_name}
+        available = len(self._non_spot_domains) - len(excluded_domains & self._non_spot_domains)
+        return min(copies, available)
 
     def may_need_backups(self) -> bool:
         """Return whether holders might be chosen, even if an author and one more taker did not count."""
-        return len(self._taken) < self.copies + 2 or bool(self._exposed or self.releasing)
+        if self._zones_needing_outside_copy or self.releasing:
+            return True
+        certain_copies = len(self._counted_domains) - 2  # without the author and one more taker
+        return certain_copies < self.copies
 
     def chosen(
         self, key: bytes, origin: str, incumbents: Incumbents = (), awaited: Sequence[PeerId] = ()
     ) -> Sequence[Candidate]:
         """Return the peers chosen to hold the artifact with key hash `key`, best first."""
-        found = self._best(key, origin, incumbents)
-        kept_places = sum(peer not in self._members for peer in awaited)  # The others still count here.
-        if not kept_places:
-            return found
-        held, open_places = dict(incumbents), self.missing(origin) - kept_places
-        return [member for index, member in enumerate(found) if member.peer in held or index < open_places]
+        backups = self._best_backups(key, origin, incumbents)
+        # An awaited holder that is still in this census competes like any member. The others reserve a slot.
+        reserved_slots = len([peer for peer in awaited if peer not in self._members])
+        if not reserved_slots:
+            return backups
+        open_slots = self.missing(origin) - reserved_slots
+        holding = {peer for peer, _ in incumbents}
+        return [member for slot, member in enumerate(backups) if slot < open_slots or member.peer in holding]
 
-    def _best(self, key: bytes, origin: str, incumbents: Incumbents) -> Sequence[Candidate]:
-        missing = self.missing(origin)
-        home = self._by_name.get(origin)
-        exposed_zone = home.zone if home is not None and home.zone in self._exposed else ""
-        if not (missing or exposed_zone or self.releasing):
+    def _best_backups(self, key: bytes, origin: str, incumbents: Incumbents) -> Sequence[Candidate]:
+        """Return an artifact's backup holders, one per failure domain, as if no holder were awaited."""
+        needed = self.missing(origin)
+        author = self._by_name.get(origin)
+        zone_to_leave = ""  # One copy must be outside this zone.
+        if author is not None and author.zone in self._zones_needing_outside_copy:
+            zone_to_leave = author.zone
+        if not needed and not zone_to_leave and not self.releasing:
             return ()
-        held = dict(incumbents)
-        # Lasting nodes first, among them the holders of the latest versions, then those that have a use for
-        # the name, and then by hash.
-        ranked = sorted(
-            self._by_hash(key),
+
+        ranked = self._rank_backups(key, incumbents)
+        backups: list[Candidate] = []
+        used_domains: set[_Domain] = set()
+        if author is not None:
+            used_domains.add(author.place)
+
+        keeper = self._enrolled_keeper(ranked, used_domains)
+        if keeper is not None:
+            backups.append(keeper)
+            used_domains.add(keeper.place)
+            if keeper.ephemeral:
+                needed += 1  # Its copy does not count toward `copies`.
+
+        for member in ranked:
+            if len(backups) >= needed:
+                break
+            if member.place not in used_domains:
+                backups.append(member)
+                used_domains.add(member.place)
+
+        if zone_to_leave and not any(member.is_outside(zone_to_leave) for member in backups):
+            outsider = _first_lasting_outside(zone_to_leave, ranked, used_domains)
+            if outsider is not None:
+                backups.append(outsider)
+        return backups
+
+    def _rank_backups(self, key: bytes, incumbents: Incumbents) -> list[Candidate]:
+        """Return the members that may be chosen, the best first. The hash breaks ties."""
+        held_sequence = dict(incumbents)
+        return sorted(
+            self._backups_by_hash(key),
             key=lambda member: (
-                member.peer in self._spots,
-                -held.get(member.peer, 0),
-                member.peer not in self.releasing,
+                member.peer in self._spots,  # First lasting nodes,
+                -held_sequence.get(member.peer, 0),  # then holders of later versions,
+                member.peer not in self.releasing,  # and those that have a use for the name.
             ),
         )
-        used = set() if home is None else {home.place}
-        found: list[Candidate] = []
-        if self.releasing and not any(taker.enrolled and taker.place not in used for taker in self._takers):
-            enrolled = (member for member in ranked if member.enrolled and member.peer in self.releasing)
-            found += islice((member for member in enrolled if member.place not in used), 1)
-            used.update(member.place for member in found)
-            missing += sum(member.ephemeral for member in found)
-        for member in ranked:
-            if len(found) >= missing:
-                break
-            if member.place not in used:
-                used.add(member.place)
-                found.append(member)
-        if exposed_zone and not any(member.is_outside(exposed_zone) for member in found):
-            lasting = (member for member in ranked if not member.ephemeral and member.place not in used)
-            found += islice((member for member in lasting if member.is_outside(exposed_zone)), 1)
-        return found
 
-    def _by_hash(self, key: bytes) -> list[Candidate]:
+    def _enrolled_keeper(self, ranked: list[Candidate], used_domains: set[_Domain]) -> Candidate | None:
+        """Return the enrolled member that must keep a version that it releases, if any: see `of_keepers`."""
+        if not self.releasing:
+            return None
+        if any(taker.enrolled and taker.place not in used_domains for taker in self._takers):
+            return None  # An enrolled node wants the version anyway.
+        for member in ranked:
+            if member.enrolled and member.peer in self.releasing and member.place not in used_domains:
+                return member
+        return None
+
+    def _backups_by_hash(self, key: bytes) -> list[Candidate]:
         """Return the members that may be chosen, the highest rendezvous score first."""
         if key not in self._ranked:
-            scores = ((rendezvous(key, member.peer, worth), member.peer) for member, worth in self._spare)
+            scores = [(rendezvous(key, peer, weight), peer) for peer, weight in self._backup_weights.items()]
             ranked = [self._members[peer] for _, peer in sorted(scores, reverse=True)]
             put_newest(self._ranked, key, ranked, _MAX_CHOSEN)
         return self._ranked[key]
 
     def is_confined(self, zone: str) -> bool:
         """Return whether no node outside a zone takes this kind, and no lasting one there may hold it."""
-        return zone in self._confined
+        return zone in self._confined_zones
 
     def holders(
         self, key: bytes, origin: str, incumbents: Incumbents = (), awaited: Sequence[PeerId] = ()
     ) -> list[Candidate]:
         """Return all peers that should pull the artifact: one per shared disk, and never the origin."""
-        home = self._by_name.get(origin)
-        takers = [
-            member
-            for member in self._takers
-            if member.name != origin
-            and self._puller(member, key) is member
-            and (member.storage_group is None or home is None or member.place != home.place)
-        ]
-        return [*takers, *self.chosen(key, origin, incumbents, awaited)]
+        author = self._by_name.get(origin)
+        author_group = None if author is None else author.storage_group
+        pullers = []
+        for taker in self._takers:
+            if taker.name == origin:
+                continue
+            if author_group is not None and taker.storage_group == author_group:
+                continue  # It reads the author's disk.
+            if self._puller(taker, key) is taker:
+                pullers.append(taker)
+        return [*pullers, *self.chosen(key, origin, incumbents, awaited)]
 
     def wanting(
         self,
@@ -383,62 +471,84 @@ class Census:
         awaited: Sequence[PeerId] = (),
     ) -> Wanted | Verdict:
         """Return why member `me` wants an artifact, or why not. `asked`: it was requested there."""
-        own = self._members[me]
-        if (code := self._barred.get(me)) and own.name != origin:
-            return No(code, f"{own.name}: {CODES[code]}")
-        verdict = may_receive(own, self.kind)
+        member = self._members[me]
+        read_refusal = self._barred.get(me)
+        if read_refusal and member.name != origin:
+            return No(read_refusal, f"{member.name}: {CODES[read_refusal]}")
+        verdict = may_receive(member, self.kind)
         if not verdict:
             return verdict
-        home = self._by_name.get(origin)
-        shares_disk = own.storage_group is not None and home is not None and home.place == own.place
-        if shares_disk and not (asked and home is own):  # an author may lack its own version
-            return No("storage_group", f"{own.name} reads the disk of {origin}, where the file is stored")
+        author = self._by_name.get(origin)
+        shares_disk = member.storage_group is not None and author is not None and author.place == member.place
+        requests_own_version = asked and author is member  # An author may lack its own version.
+        if shares_disk and not requests_own_version:
+            return No("storage_group", f"{member.name} reads the disk of {origin}, where the file is stored")
         if asked:
-            return Wanted("asked", f"{own.name} was asked to get it, by a user there or another peer")
-        if self._takes(own):
-            return self._wanting_as_taker(own, key)
-        return self._wanting_as_backup(own, key, origin, incumbents, awaited)
+            return Wanted("asked", f"{member.name} was asked to get it, by a user there or another peer")
+        if self._takes(member):
+            return self._wanting_as_taker(member, key)
+        return self._wanting_as_backup(member, key, origin, incumbents, awaited)
 
-    def _wanting_as_taker(self, own: Candidate, key: bytes) -> Wanted | Verdict:
-        puller = self._puller(own, key)
-        if puller is not own:
-            return No("storage_group", f"{puller.name} pulls it to the disk that {own.name} shares")
-        if own.peer in self._matched:
-            return by_filter(own.name, self._matched[own.peer])
-        if own.peer not in self._by_role:
-            self._by_role[own.peer] = Wanted("role", f"{own.name}: {_why_taken(own)} {self.kind}")
-        return self._by_role[own.peer]
+    def _wanting_as_taker(self, taker: Candidate, key: bytes) -> Wanted | Verdict:
+        """Return the verdict for a member whose role or filters select the artifact."""
+        puller = self._puller(taker, key)
+        if puller is not taker:
+            return No("storage_group", f"{puller.name} pulls it to the disk that {taker.name} shares")
+        if taker.peer in self._matched:
+            return by_filter(taker.name, self._matched[taker.peer])
+        if taker.peer not in self._by_role:
+            self._by_role[taker.peer] = Wanted("role", f"{taker.name}: {_why_taken(taker)} {self.kind}")
+        return self._by_role[taker.peer]
 
     def _wanting_as_backup(
-        self, own: Candidate, key: bytes, origin: str, incumbents: Incumbents, awaited: Sequence[PeerId]
+        self, member: Candidate, key: bytes, origin: str, incumbents: Incumbents, awaited: Sequence[PeerId]
     ) -> Wanted | Verdict:
+        """Return the verdict for a member that wants the artifact only if it was chosen to hold a copy."""
         holders = self.holders(key, origin, incumbents, awaited)
-        sharing = next((member for member in holders if member.place == own.place), None)
-        if sharing is own:
-            if self.releasing:
-                which = "a backup copy"
-            elif own in self.chosen(key, origin, incumbents, awaited)[self.missing(origin) :]:
-                which = f"a copy outside the zone of {origin}"
-            elif self.copies == 1:
-                which = "the copy that is wanted"
-            else:
-                which = f"one of the {self.copies} copies that are wanted"
-            return Wanted("holder", f"{own.name} was chosen to hold {which}")
-        if sharing is not None:
-            return No("storage_group", f"{sharing.name} pulls it to the disk that {own.name} shares")
-        names = names_text([member.name for member in holders])
-        others = "no copies are wanted" if not self.copies else "no node may hold the copies that are wanted"
-        if names:
-            others = f"was not chosen to hold a copy: {names} {'gets' if len(holders) == 1 else 'get'} it"
-        if own.peer in self.releasing:
-            return No("not_wanted", f"{own.name} needs no copy, and {others}")
-        parts = " and ".join(str(each) for each in own.filters if each.kind == self.kind)
-        pulls = f"pulls only {parts}" if parts else f"does not pull {self.kind}"
-        return No("not_wanted", f"{own.name} {pulls} automatically, and {others}")
+        puller = next((holder for holder in holders if holder.place == member.place), None)
+        if puller is None:
+            return No("not_wanted", f"{self._why_not_taken(member)}, and {self._why_not_chosen(holders)}")
+        if puller is not member:
+            return No("storage_group", f"{puller.name} pulls it to the disk that {member.name} shares")
+        copy_text = self._copy_text(member, key, origin, incumbents, awaited)
+        return Wanted("holder", f"{member.name} was chosen to hold {copy_text}")
 
-    def _puller(self, own: Candidate, key: bytes) -> Candidate:
-        """Return the member of a storage group that pulls; chosen by hash to spread the load."""
-        if own.storage_group is None:
-            return own
-        sharing = [member for member in self._takers if member.place == own.place]
-        return max(sharing, key=lambda member: (rendezvous(key, member.peer, 1.0), member.peer))
+    def _copy_text(
+        self, holder: Candidate, key: bytes, origin: str, incumbents: Incumbents, awaited: Sequence[PeerId]
+    ) -> str:
+        """Return a phrase that says which copy a backup holder was chosen for."""
+        if self.releasing:
+            return "a backup copy"
+        backups = self.chosen(key, origin, incumbents, awaited)
+        chosen_for_zone = backups[self.missing(origin) :]
+        if holder in chosen_for_zone:
+            return f"a copy outside the zone of {origin}"
+        if self.copies == 1:
+            return "the copy that is wanted"
+        return f"one of the {self.copies} copies that are wanted"
+
+    def _why_not_taken(self, member: Candidate) -> str:
+        """Return a phrase that explains why a member does not want an artifact for itself."""
+        if member.peer in self.releasing:
+            return f"{member.name} needs no copy"
+        filters_text = " and ".join(str(wanted) for wanted in member.filters if wanted.kind == self.kind)
+        if filters_text:
+            return f"{member.name} pulls only {filters_text} automatically"
+        return f"{member.name} does not pull {self.kind} automatically"
+
+    def _why_not_chosen(self, holders: list[Candidate]) -> str:
+        """Return a phrase that explains why a member is not among an artifact's `holders`."""
+        names = names_text([holder.name for holder in holders])
+        if names:
+            verb = "gets" if len(holders) == 1 else "get"
+            return f"was not chosen to hold a copy: {names} {verb} it"
+        if not self.copies:
+            return "no copies are wanted"
+        return "no node may hold the copies that are wanted"
+
+    def _puller(self, taker: Candidate, key: bytes) -> Candidate:
+        """Return the member that pulls to a taker's disk. In a storage group, the hash spreads that load."""
+        if taker.storage_group is None:
+            return taker
+        group = [member for member in self._takers if member.place == taker.place]
+        return max(group, key=lambda member: (rendezvous(key, member.peer, 1.0), member.peer))

@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 from heapq import nsmallest
-from math import ceil, fsum, log
+from math import ceil, fsum, inf, log
 from typing import Generic, TypeVar
 
 from ringgossip._base.frozen import frozen
@@ -26,25 +26,33 @@ from ringgossip.strategies import NEVER, PLANS, Plan
 #
 # `Weighing` adds the time since we last exchanged data with each member.
 
-AGE_CAP = 10.0
-QUALITY_WEIGHT = 10.0
-UNKNOWN_QUALITY = 0.5
-HEADROOM = 20.0
-TRAINING = 50.0
+AGE_CAP = 10.0  # points for a peer with which we have not synced for `_AGE_CAP_SECONDS`
+_AGE_CAP_SECONDS = 3600
+QUALITY_WEIGHT = 10.0  # points for data of quality 1
+UNKNOWN_QUALITY = 0.5  # the quality of data that states none
+HEADROOM = 20.0  # points for an empty disk
+TRAINING = 50.0  # points for a training node, and again for a training run in progress
 EPHEMERAL = 30.0  # points that an ephemeral node adds to its drain urgency
-PRIORITY_NODE = 20.0
+PRIORITY_NODE = 20.0  # points for a node in `priority_nodes`
 
 # Points that make up a peer's score as a holder of copies (`holder_worth`).
 HOLDER_BASE = 50.0
 HOLDER_EPHEMERAL = -15.0
 
-_SECTION = 2**40  # exceeds the rank of every kind and priority
+# What `rank_of` adds to a download's rank. Each step exceeds all that the smaller ones can add up to.
+_BULK_STEP = 1
+_PRIORITY_STEP = 2
+_KIND_STEP = 16
+_NON_UPDATE_STEP = 2**40
+_BACKUP_STEP = 2**41
+_UNKNOWN_KIND_RANK = 1
+
 # One game changes a few dozen chunks of 64 KiB, which travel as far smaller deltas.
 SMALL_BYTES = 8 * 2**20
 _CATCH_UP_SHARE = 0.25
 
 # The minimum weight. A peer with weight 0 would never be chosen.
-LEAST = 1.0
+MIN_WEIGHT = 1.0
 
 # Relative share of a saturated uplink for each request priority.
 SHARES = {"background": 0.25, "low": 0.5, "normal": 1.0, "high": 1.5, "critical": 2.0}
@@ -58,9 +66,9 @@ class Weight:
 
     @property
     def value(self) -> float:
-        """The sum of the components, at least `LEAST`."""
+        """The sum of the components, at least `MIN_WEIGHT`."""
         # `fsum` keeps replays deterministic: `sum` of floats rounds differently since Python 3.12.
-        return max(LEAST, fsum(points for _, points in self.parts))
+        return max(MIN_WEIGHT, fsum(points for _, points in self.parts))
 
     def __str__(self) -> str:
         named = " ".join(f"{name} {points:+g}" for name, points in self.parts if points)
@@ -69,12 +77,18 @@ class Weight:
 
 def age_factor(seconds: float | None) -> float:
     """Return points for the time since the last sync: `AGE_CAP` after an hour, or if never (None)."""
-    return AGE_CAP if seconds is None else min(AGE_CAP, AGE_CAP * max(0.0, seconds) / 3600)
+    if seconds is None:
+        return AGE_CAP
+    points = AGE_CAP * max(0.0, seconds) / _AGE_CAP_SECONDS
+    return min(AGE_CAP, points)
 
 
 def quality_factor(quality: float | None) -> int:
     """Return points for the quality of the data; `quality` ranges from 0 to 1."""
-    return int(QUALITY_WEIGHT * (UNKNOWN_QUALITY if quality is None else min(1.0, max(0.0, quality))))
+    if quality is None:
+        return int(QUALITY_WEIGHT * UNKNOWN_QUALITY)
+    clamped = min(1.0, max(0.0, quality))
+    return int(QUALITY_WEIGHT * clamped)
 
 
 def headroom_factor(peer: Candidate) -> float:
@@ -82,13 +96,22 @@ def headroom_factor(peer: Candidate) -> float:
 
     An unknown disk counts as half full.
     """
-    free = 0.5 if peer.disk is None else 1 - peer.disk.share
-    return HEADROOM * int(free * 4 + 0.5) / 4
+    free_share = 0.5 if peer.disk is None else 1 - peer.disk.share
+    free_quarters = int(free_share * 4 + 0.5)  # rounded to the nearest
+    return HEADROOM * free_quarters / 4
 
 
 def _training_factor(peer: Candidate) -> float:
-    # A training run in progress needs fresh data, whatever the node's role.
-    return TRAINING * (peer.trains + peer.training)
+    points = 0.0
+    if peer.trains:
+        points += TRAINING
+    if peer.training:
+        points += TRAINING  # A training run in progress needs fresh data, whatever the node's role.
+    return points
+
+
+def _priority_factor(peer: Candidate) -> float:
+    return PRIORITY_NODE if peer.priority else 0.0
 
 
 def drain_urgency(
@@ -98,11 +121,11 @@ def drain_urgency(
     return Weight(
         (
             ("training", _training_factor(peer)),
-            ("ephemeral", EPHEMERAL * peer.ephemeral),
+            ("ephemeral", EPHEMERAL if peer.ephemeral else 0.0),
             ("disk headroom", headroom_factor(peer)),
             ("last sync", age_factor(since_sync)),
             ("quality", quality_factor(quality)),
-            ("priority node", PRIORITY_NODE * peer.priority),
+            ("priority node", _priority_factor(peer)),
         )
     )
 
@@ -112,7 +135,7 @@ def holder_worth(peer: Candidate) -> Weight:
     return Weight(
         (
             ("base", HOLDER_BASE),
-            ("ephemeral", HOLDER_EPHEMERAL * peer.ephemeral),
+            ("ephemeral", HOLDER_EPHEMERAL if peer.ephemeral else 0.0),
             ("disk headroom", headroom_factor(peer)),
         )
     )
@@ -124,7 +147,7 @@ def push_weight(peer: Candidate, *, since_sync: float | None = None, quality: fl
         (
             *holder_worth(peer).parts,
             ("training", _training_factor(peer)),
-            ("priority node", PRIORITY_NODE * peer.priority),
+            ("priority node", _priority_factor(peer)),
             ("last sync", age_factor(since_sync)),
             ("quality", quality_factor(quality)),
         )
@@ -133,8 +156,10 @@ def push_weight(peer: Candidate, *, since_sync: float | None = None, quality: fl
 
 def kind_rank(kind: str) -> int:
     """Return a kind's rank; lower goes first. Stored data may have a kind that is not registered."""
-    row = KINDS.get(kind)
-    return 1 if row is None else row.rank
+    registered = KINDS.get(kind)
+    if registered is None:
+        return _UNKNOWN_KIND_RANK
+    return registered.rank
 
 
 class Lane(Enum):
@@ -151,7 +176,9 @@ def lane_of(size: int, missing: int, *, has_earlier_version: bool) -> Lane:
         return Lane.UPDATE if has_earlier_version else Lane.SMALL
     # The trainer was away for an hour. Those games are more than a small change, but if they queued behind
     # another player's whole database, so would all later games of this player.
-    return Lane.SMALL if has_earlier_version and missing <= _CATCH_UP_SHARE * size else Lane.BULK
+    if has_earlier_version and missing <= _CATCH_UP_SHARE * size:
+        return Lane.SMALL
+    return Lane.BULK
 
 
 def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: Lane = Lane.BULK) -> int:
@@ -159,14 +186,21 @@ def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: Lane = L
 
     All backup copies go last. Otherwise updates go first, and then the order is by kind, priority and lane.
     """
-    by_kind = kind_rank(kind) * 8 + len(PRIORITIES) - 1 - PRIORITIES.index(priority)
-    section = 2 * is_backup + (lane is not Lane.UPDATE)
-    return _SECTION * section + 2 * by_kind + (lane is Lane.BULK)
+    higher_priorities = len(PRIORITIES) - 1 - PRIORITIES.index(priority)
+    rank = kind_rank(kind) * _KIND_STEP + higher_priorities * _PRIORITY_STEP
+    if is_backup:
+        rank += _BACKUP_STEP
+    if lane is not Lane.UPDATE:
+        rank += _NON_UPDATE_STEP
+    if lane is Lane.BULK:
+        rank += _BULK_STEP
+    return rank
 
 
 def is_rank_of_update(rank: int) -> bool:
     """Return whether `rank_of` gave this rank to a download in `Lane.UPDATE`."""
-    return rank // _SECTION % 2 == 0
+    without_backup_step = rank % _BACKUP_STEP
+    return without_backup_step < _NON_UPDATE_STEP
 
 
 def share_of(priority: str) -> float:
@@ -179,7 +213,9 @@ def endangerment(copies: int, quality: float | None, age: float) -> tuple[int, f
 
     The order is fewest `copies` on other peers, then highest `quality`, then greatest `age` in seconds.
     """
-    return (copies, -(UNKNOWN_QUALITY if quality is None else quality), -age)
+    if quality is None:
+        quality = UNKNOWN_QUALITY
+    return copies, -quality, -age
 
 
 class Weighing:
@@ -187,67 +223,74 @@ class Weighing:
 
     def __init__(self, candidate: Callable[[PeerId], Candidate | None]) -> None:
         self._candidate = candidate
-        self._partners: dict[PeerId, float] = {}
-        self._sources: dict[PeerId, Candidate | None] = {}
-        self._given: dict[PeerId, float] = {}  # when each member last pulled from us
-        self._saved: dict[PeerId, float] = {}  # when we last received something that each member holds
+        self._partner_weights: dict[PeerId, float] = {}
+        self._holder_candidates: dict[PeerId, Candidate | None] = {}
+        self._last_pulled_at: dict[PeerId, float] = {}  # when each member last pulled from us
+        self._last_received_at: dict[PeerId, float] = {}  # when we last got a version that each member holds
 
     def metas_changed(self) -> None:
         """Invalidate the caches after node metadata changed."""
-        self._partners.clear()
-        self._sources.clear()
+        self._partner_weights.clear()
+        self._holder_candidates.clear()
 
     def gone(self, peer: PeerId) -> None:
         """Forget a member that is gone; if it returns, it counts as never synced."""
-        self._given.pop(peer, None)
-        self._saved.pop(peer, None)
+        self._last_pulled_at.pop(peer, None)
+        self._last_received_at.pop(peer, None)
 
     def given(self, peer: PeerId, now: float) -> None:
         """Record that a member pulled from us, which resets its age factor."""
-        self._given[peer] = now
+        self._last_pulled_at[peer] = now
 
     def saved(self, holders: Iterable[PeerId], now: float) -> None:
         """Record that we received a version that these members hold."""
-        self._saved |= dict.fromkeys(holders, now)
+        self._last_received_at |= dict.fromkeys(holders, now)
 
     def partner(self, peer: PeerId) -> float:
         """Return a peer's weight as a gossip partner and as a requester."""
-        weight = self._partners.get(peer)
+        weight = self._partner_weights.get(peer)
         if weight is None:
             candidate = self._candidate(peer)
-            weight = self._partners[peer] = 1.0 if candidate is None else push_weight(candidate).value
+            weight = MIN_WEIGHT if candidate is None else push_weight(candidate).value
+            self._partner_weights[peer] = weight
         return weight
 
     def push(self, candidate: Candidate, record: Record, now: float) -> float:
         """Return a peer's weight as a push target for `record`."""
-        since = _since(self._given.get(candidate.peer), now)
+        since = _seconds_since(self._last_pulled_at.get(candidate.peer), now)
         return push_weight(candidate, since_sync=since, quality=quality_of(record)).value
 
     def urgency(
         self, record: Record, holders: Iterable[PeerId], now: float
     ) -> tuple[Candidate, Weight] | None:
         """Return the holder of a version with the lowest drain urgency, and that urgency."""
-        least: tuple[Candidate, Weight] | None = None
+        least_urgent: tuple[Candidate, Weight] | None = None
+        lowest_value = inf
         quality = quality_of(record)
         for peer in holders:
-            if peer not in self._sources:
-                self._sources[peer] = self._candidate(peer)
-            source = self._sources[peer]
-            if source is None:
+            if peer not in self._holder_candidates:
+                self._holder_candidates[peer] = self._candidate(peer)
+            holder = self._holder_candidates[peer]
+            if holder is None:
                 continue
-            weight = drain_urgency(source, since_sync=_since(self._saved.get(peer), now), quality=quality)
-            if least is None or weight.value < least[1].value:
-                least = source, weight
-        return least
+            since_sync = _seconds_since(self._last_received_at.get(peer), now)
+            weight = drain_urgency(holder, since_sync=since_sync, quality=quality)
+            value = weight.value
+            if value < lowest_value:
+                lowest_value = value
+                least_urgent = holder, weight
+        return least_urgent
 
 
 def quality_of(record: Record) -> float | None:
     """Return the `quality` in a record's metadata, if it is a number."""
     quality = record.metadata.get("quality")
-    return quality if isinstance(quality, int | float) and not isinstance(quality, bool) else None
+    if isinstance(quality, int | float) and not isinstance(quality, bool):
+        return quality
+    return None
 
 
-def _since(last: float | None, now: float) -> float | None:
+def _seconds_since(last: float | None, now: float) -> float | None:
     return None if last is None else now - last
 
 
@@ -278,20 +321,32 @@ def plan_for(
     only the kinds in `receive`. `interval` overrides the plan's interval, and `ephemeral_interval` does the
     same for plans meant for ephemeral nodes.
     """
-    name = strategy
     if strategy == "auto":
-        row = KINDS[kind]
-        if role == "coordinator":
-            name = row.strategy if receive is not None and kind in receive else "skip"
-        else:
-            name = row.ephemeral_strategy if ephemeral else row.strategy
-    plan = PLANS[name]
+        strategy = _default_strategy(kind, role, ephemeral, receive)
+    plan = PLANS[strategy]
     if plan.interval == NEVER:
         return plan
     if plan.persistent_first:
-        short = plan.interval if ephemeral_interval is None else ephemeral_interval
-        interval = short if interval is None else min(interval, short)
-    return plan if interval is None else replace(plan, interval=interval)
+        # This plan is meant for ephemeral nodes, so `interval` can only shorten its interval.
+        if ephemeral_interval is None:
+            ephemeral_interval = plan.interval
+        if interval is None or ephemeral_interval < interval:
+            return replace(plan, interval=ephemeral_interval)
+    if interval is None:
+        return plan
+    return replace(plan, interval=interval)
+
+
+def _default_strategy(kind: str, role: str, ephemeral: bool, receive: tuple[str, ...] | None) -> str:
+    """Return the name of the plan that `auto` stands for."""
+    defaults = KINDS[kind]
+    if role == "coordinator":
+        if receive is None or kind not in receive:
+            return "skip"
+        return defaults.strategy
+    if ephemeral:
+        return defaults.ephemeral_strategy
+    return defaults.strategy
 
 
 def is_pushed(kind: str, games: int | None, min_games: int) -> bool:
@@ -299,7 +354,9 @@ def is_pushed(kind: str, games: int | None, min_games: int) -> bool:
 
     `games` is the number of completed games in it; if that is unknown (None), the publication is pushed.
     """
-    return kind != "games" or games is None or games >= min_games
+    if kind != "games" or games is None:
+        return True
+    return games >= min_games
 
 
 # --- weighted sampling ----------------------------------------------------------------------------
@@ -317,17 +374,20 @@ def sample(weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
     Weights must not be negative, and a key with weight 0 is never drawn. One random number is consumed per
     key, so a change of weights does not shift later draws.
     """
-    races = [(-log(1 - rng.random()), weight, place) for place, weight in enumerate(weights.values())]
-    keys = list(weights)
-    ends = [(time / weight, place) for time, weight, place in races if weight > 0]
-    return [keys[place] for _, place in nsmallest(count, ends)]
+    # An exponential race: each key finishes after a random time whose rate is its weight.
+    finish_times: dict[Key, float] = {}
+    for key, weight in weights.items():
+        exponential = -log(1 - rng.random())
+        if weight > 0:
+            finish_times[key] = exponential / weight
+    return nsmallest(count, finish_times, key=lambda key: finish_times[key])
 
 
 class Turns(Generic[Key]):
     """Repeated weighted sampling that tracks how long each key has waited, to prevent starvation."""
 
     def __init__(self) -> None:
-        self._waited: dict[Key, int] = {}
+        self._missed_draws: dict[Key, int] = {}
 
     def draw(self, weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
         """Return up to `count` keys of `weights`; overdue keys come first, longest wait first."""
@@ -342,16 +402,25 @@ class Turns(Generic[Key]):
         if count <= 0:
             return drawn
 
-        def overdue(key: Key) -> int:
-            waited = self._waited.get(key, 0)
-            return -waited if waited >= max_missed_draws(weights[key], total, count) else 0
+        def wait_if_overdue(key: Key) -> int:
+            missed = self._missed_draws.get(key, 0)
+            if missed >= max_missed_draws(weights[key], total, count):
+                return missed
+            return 0
 
-        return sorted(drawn, key=overdue)
+        # The sort is stable, so the keys that are not overdue stay in the order of the draw.
+        return sorted(drawn, key=wait_if_overdue, reverse=True)
 
     def note(self, weights: Mapping[Key, float], chosen: Iterable[Key]) -> None:
         """Record which keys were chosen. Keys missing from `weights` lose their waiting time."""
-        taken = set(chosen)
-        self._waited = {key: 0 if key in taken else self._waited.get(key, 0) + 1 for key in weights}
+        chosen_keys = set(chosen)
+        missed_draws = {}
+        for key in weights:
+            if key in chosen_keys:
+                missed_draws[key] = 0
+            else:
+                missed_draws[key] = self._missed_draws.get(key, 0) + 1
+        self._missed_draws = missed_draws
 
 
 def max_missed_draws(weight: float, total: float, count: int) -> int:
@@ -381,9 +450,11 @@ def push_targets(
     order = [pool[peer] for peer in turns.order(weights, count, rng)]
     if plan.persistent_first:
         order.sort(key=lambda candidate: candidate.ephemeral)
-    chosen: dict[tuple[str, str | PeerId], Candidate] = {}
+    first_by_disk: dict[tuple[str, str | PeerId], Candidate] = {}
     for candidate in order:
-        if len(chosen) < count:
-            chosen.setdefault(candidate.place, candidate)
-    turns.note(weights, [candidate.peer for candidate in chosen.values()])
-    return list(chosen.values())
+        if len(first_by_disk) >= count:
+            break
+        first_by_disk.setdefault(candidate.place, candidate)
+    targets = list(first_by_disk.values())
+    turns.note(weights, [target.peer for target in targets])
+    return targets
