@@ -5,8 +5,8 @@ later ones replace it, under `newest: N` or in a folder that is shared with `mir
 cancels the download. So a node that downloads more slowly than the trainer writes would never get any.
 
 Therefore one expired *save* per series may finish, for as long as its downloads progress. A save is the files
-that a program wrote together, such as a model and its optimizer. `removal/guard.py` makes the sources keep those
-files during the download, and makes this node keep them until it has a newer checkpoint.
+that a program wrote together, such as a model and its optimizer. `removal/guard.py` makes the sources keep
+those files during the download, and makes this node keep them until it has a newer checkpoint.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 
-_CHECK: Final = 5.0  # seconds between checks that the downloads still progress
+_CHECK_INTERVAL: Final = 5.0  # seconds between checks that the downloads still progress
 
 
 class ExpiredDownloads:
@@ -48,25 +48,35 @@ class ExpiredDownloads:
         `step-100` has arrived, the download of `step-200` is stopped: only one save of a series may finish.
         """
         record = self._transfer.under_way(key)
-        if record is not None and self._may_finish(record, now):
-            save = self._save_of(record)
-            rivals = [other for other in self._finishing if _are_rivals(other, record, save)]
-            are_rivals_done = all(self._transfer.under_way(rival.key) != rival for rival in rivals)
-            if are_rivals_done:
-                self._finishing[record] = None
-                self._due = min(self._due, now + _CHECK)
-                return [effect for rival in rivals for effect in self._revoke_permission(rival, now)]
-        return self._cancel_download(key, now)
+        if record is None or not self._may_finish(record, now):
+            return self._cancel_download(key, now)
+        save = self._save_of(record)
+        of_other_checkpoints = [
+            other for other in self._finishing if _is_other_checkpoint(other, record, save)
+        ]
+        if any(self._transfer.under_way(other.key) == other for other in of_other_checkpoints):
+            return self._cancel_download(key, now)
+        self._finishing[record] = None
+        self._due = min(self._due, now + _CHECK_INTERVAL)
+        out: Out = []
+        for other in of_other_checkpoints:
+            out += self._revoke_permission(other, now)
+        return out
 
     def _cancel_download(self, key: ArtifactKey, now: float) -> Out:
         """Stop a download, and delete its partial file if the download will never be resumed.
 
         That is so if the checkpoint has expired by count, unless its author only renamed it.
         """
-        wanted, newest = self._transfer.wanted(key), self._catalog.get(key)
-        is_over = newest is not None and self._catalog.is_rotated_out(newest) and not newest.life.renamed
+        wanted = self._transfer.wanted(key)
+        newest = self._catalog.get(key)
+        never_resumes = (
+            newest is not None and self._catalog.is_rotated_out(newest) and not newest.life.renamed
+        )
         out = self._transfer.ended(key, now)
-        return out + self._transfer.discard(wanted.root) if wanted is not None and is_over else out
+        if wanted is not None and never_resumes:
+            out += self._transfer.discard(wanted.root)
+        return out
 
     def is_finishing(self, key: ArtifactKey) -> bool:
         """Return whether this artifact's download goes on although it has expired."""
@@ -74,13 +84,18 @@ class ExpiredDownloads:
 
     def _may_finish(self, record: Record, now: float) -> bool:
         """Return whether an expired version is still arriving, and we hold no checkpoint that replaces it."""
-        is_wanted = not is_bundle(record) and self._last_checkpoints.is_last_of_series(record)
-        return is_wanted and self._transfer.is_progressing(record, now)
+        if is_bundle(record):
+            return False  # A bundle has only a model's sidecars.
+        if not self._last_checkpoints.is_last_of_series(record):
+            return False
+        return self._transfer.is_progressing(record, now)
 
     def _revoke_permission(self, record: Record, now: float) -> Out:
         """Take back a download's permission to finish, and stop it unless its artifact is listed again."""
         del self._finishing[record]
-        return self._cancel_download(record.key, now) if self._catalog.is_unlisted(record.key) else []
+        if self._catalog.is_unlisted(record.key):
+            return self._cancel_download(record.key, now)
+        return []
 
     def wake(self, now: float) -> Out:
         """Give up the downloads that have stalled, and forget those that have ended."""
@@ -88,7 +103,7 @@ class ExpiredDownloads:
         for record in list(self._finishing):
             if not self._may_finish(record, now):
                 out += self._revoke_permission(record, now)
-        self._due = now + _CHECK if self._finishing else NEVER
+        self._due = now + _CHECK_INTERVAL if self._finishing else NEVER
         return out
 
     def next_wakeup(self) -> float:
@@ -96,13 +111,22 @@ class ExpiredDownloads:
         return self._due
 
 
-def _are_rivals(one: Record, other: Record, save_of_other: Members) -> bool:
-    """Return whether two versions belong to different checkpoints of one series.
+def _is_other_checkpoint(other: Record, record: Record, save_of_record: Members) -> bool:
+    """Return whether `other` belongs to the series of `record`, but to a different checkpoint."""
+    if other == record or other.series != record.series:
+        return False
+    if save_of_record.files.get(other.name) == other:
+        return False
+    if other.origin == record.origin:
+        return True
+    # Two machines may write one checkpoint, such as `step-100/rank0.pt` and `step-100/rank1.pt`.
+    return not _share_numbered_folder(other.name, record.name)
 
-    The files of one save are no rivals. Nor are those that two machines write into the same numbered folder,
-    such as `step-100/rank0.pt` and `step-100/rank1.pt`.
-    """
-    is_same_save = save_of_other.files.get(one.name) == one
-    folders = numbered_folders(one.name)[-1:]  # the innermost one; empty if there is none
-    is_same_step = one.origin != other.origin and folders and folders == numbered_folders(other.name)[-1:]
-    return one != other and one.series == other.series and not (is_same_save or is_same_step)
+
+def _share_numbered_folder(name: str, other_name: str) -> bool:
+    """Return whether two names have the same innermost numbered folder, such as `step-100/`."""
+    folders = numbered_folders(name)
+    other_folders = numbered_folders(other_name)
+    if not folders or not other_folders:
+        return False
+    return folders[-1] == other_folders[-1]

@@ -39,10 +39,17 @@ from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.timers import Deadlines
 
 _SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many expired replicas
-_RESWEEP: Final = 5.0  # seconds until a copy that a peer was downloading is tried again
+_SHORT_SWEEP_DELAY: Final = _SWEEP_DELAY / 10  # when the replicas to remove are all known already
+_WAKE_MARGIN: Final = 0.01  # seconds to wake late, so that rounding cannot wake us just before an expiry
+_RETRY_DELAY: Final = 5.0  # seconds until a copy that a peer was downloading is tried again
 _OVERDUE: Final = 10.0  # seconds after which an expiry that waits for the clock is reported
 _BATCH: Final = 200  # replicas removed per sweep, and expiries reported at once
-_ENDS_UNNOTICED: Final = Claim.PULLED | Claim.EARLIER_ARRIVING  # No input reports their end, so we poll.
+_POLLED_CLAIMS: Final = Claim.PULLED | Claim.EARLIER_ARRIVING  # No input reports their end, so we poll.
+
+
+def _timer_of(record: Record) -> tuple[str, bytes]:
+    """Return the name of an artifact's expiry in `Deadlines`. There is one sort, so its label is empty."""
+    return "", record.key.hash
 
 
 class Expiry:
@@ -66,37 +73,38 @@ class Expiry:
         self._rules = context.rules
         self._caught_up = caught_up
         self._deadlines = Deadlines()  # each artifact's expiry time in Unix seconds, by key hash
-        self._persisted = 0
+        self._persisted_horizon = 0
         self._advance_at = NEVER
         self._sweep_at = NEVER
         self._sweep_after_exchange = True
-        self._kept: list[Record] = []  # the expired checkpoints that the last sweep left
+        self._last_of_series: list[Record] = []  # the expired checkpoints that the last sweep left
         self._versions = context.versions
         self._to_sweep: dict[ArtifactKey, None] = {}  # expired artifacts of which we may still hold a copy
-        self._search_at = -NEVER  # when a sweep may next look for others among all our copies
+        self._full_scan_at = -NEVER  # when a sweep may next look for others among all our copies
 
     def restore(self, flags: flag_rows.FlagRows) -> None:
         """Restore the persisted horizon. Call this after the catalog has loaded its records."""
-        self._persisted = flag_rows.expiry_horizon(flags)
-        self._catalog.set_horizon(self._persisted)
+        self._persisted_horizon = flag_rows.expiry_horizon(flags)
+        self._catalog.set_horizon(self._persisted_horizon)
         self._schedule_all()
 
     def _schedule_all(self) -> None:
         for record in self._catalog.records():
             if record.expires_at > self._catalog.expired_until:
-                self._deadlines.set(("", record.key.hash), record.expires_at)
+                self._deadlines.set(_timer_of(record), record.expires_at)
 
     def admitted(self, record: Record, now: float) -> Out:
         """Schedule a new record. Call this before asking whether it is listed: it may be expired already."""
-        name = ("", record.key.hash)
-        self._deadlines.cancel(name)
+        timer = _timer_of(record)
+        self._deadlines.cancel(timer)
         if not record.expires_at:
             return []
-        out = self._advance(now)
+        out = self._advance_horizon(now)
         if record.expires_at <= self._catalog.expired_until:
-            return out + self._persist(record.expires_at)
-        self._deadlines.set(name, record.expires_at)
-        self._advance_at = min(self._advance_at, now + max(0.0, record.expires_at - self._clock.wall(now)))
+            return out + self._persist_horizon(record.expires_at)
+        self._deadlines.set(timer, record.expires_at)
+        seconds_left = max(0.0, record.expires_at - self._clock.wall(now))
+        self._advance_at = min(self._advance_at, now + seconds_left)
         return out
 
     def check(self, record: Record, now: float) -> None:
@@ -105,12 +113,15 @@ class Expiry:
         A slow node keeps the expired `step-100` while it has no later one. When `step-200` arrives, it can
         go.
         """
-        is_expired = self._is_expired(record.key)
-        if is_expired:
+        if self._is_expired(record.key):
             self._to_sweep[record.key] = None
-        if is_expired or (self._kept and record.series):
-            is_of_a_save = record.withdrawn and record.life.partners  # Its files end in one message.
-            self._sweep_at = min(self._sweep_at, now + (_SWEEP_DELAY / 10 if is_of_a_save else _SWEEP_DELAY))
+        elif not self._last_of_series or not record.series:
+            return  # No expired checkpoint waits for a successor, or this is no checkpoint.
+        if record.withdrawn and record.life.partners:
+            delay = _SHORT_SWEEP_DELAY  # All files of a save end in one message.
+        else:
+            delay = _SWEEP_DELAY
+        self._sweep_at = min(self._sweep_at, now + delay)
 
     def clock_changed(self, now: float) -> Out:
         """Advance the horizon after a reading of our clock or of another member's."""
@@ -118,10 +129,10 @@ class Expiry:
             self._sweep_after_exchange = False
             self._sweep_at = now
         if self._deadlines.next() == NEVER and not self._catalog.expired_until:
-            return []
-        return self._advance(now)
+            return []  # Nothing is due to expire, and there is no horizon to correct.
+        return self._advance_horizon(now)
 
-    def _advance(self, now: float) -> Out:
+    def _advance_horizon(self, now: float) -> Out:
         """Move the horizon to the confirmed time, and return `Expired` for each artifact that it passes.
 
         While the cluster does not confirm our clock, the horizon stays: a clock that is a year ahead would
@@ -130,28 +141,38 @@ class Expiry:
         catalog = self._catalog
         wall = self._clock.confirmed(now)
         self._advance_at = NEVER
-        self._presume(self._clock.uncontested(now) if wall is None else 0.0, now)
         if wall is None:
+            self._presume_expired(until=self._clock.uncontested(now), now=now)
             return []
+        self._presume_expired(until=0.0, now=now)
         out: Out = []
         if wall < catalog.expired_until - MAX_SKEW:
-            # The clocks were far ahead and have been corrected: what expired too early is listed again.
-            catalog.set_horizon(int(wall))
-            self._persisted = 0
-            out += self._persist(catalog.expired_until)
-            self._schedule_all()
-            self._rules.members_changed(now)
+            out += self._rewind_horizon(wall, now)
         catalog.expired_until = max(catalog.expired_until, int(wall))
-        while len(out) < _BATCH and (name := self._deadlines.pop_due(catalog.expired_until)) is not None:
-            assert isinstance(name[1], bytes)
-            record = catalog.with_key_hash(name[1])
+        while len(out) < _BATCH:
+            timer = self._deadlines.pop_due(catalog.expired_until)
+            if timer is None:
+                break
+            _, key_hash = timer
+            assert isinstance(key_hash, bytes)
+            record = catalog.with_key_hash(key_hash)
             if record is not None:
-                out += [*self._persist(record.expires_at), Expired(record)]
-        # Wake 10 ms late, so that rounding cannot wake us just before the expiry time.
-        self._advance_at = now + max(0.0, self._deadlines.next() - wall) + 0.01
+                out += self._persist_horizon(record.expires_at)
+                out.append(Expired(record))
+        until_next_expiry = max(0.0, self._deadlines.next() - wall)
+        self._advance_at = now + until_next_expiry + _WAKE_MARGIN
         return out
 
-    def _presume(self, until: float, now: float) -> None:
+    def _rewind_horizon(self, wall: float, now: float) -> Out:
+        """List again what expired too early, because the clocks were far ahead and have been corrected."""
+        self._catalog.set_horizon(int(wall))
+        self._persisted_horizon = 0  # The lower horizon must replace the stored one.
+        out = self._persist_horizon(self._catalog.expired_until)
+        self._schedule_all()
+        self._rules.members_changed(now)  # Decide again which records we want.
+        return out
+
+    def _presume_expired(self, until: float, now: float) -> None:
         """Set the Unix time up to which versions are presumed expired, and so are not downloaded.
 
         0 presumes nothing. If the time goes back, have the skipped downloads reconsidered.
@@ -161,12 +182,12 @@ class Expiry:
         if until < before and self._deadlines.next() <= before:
             self._rules.members_changed(now)
 
-    def _persist(self, needed: int) -> Out:
+    def _persist_horizon(self, needed: int) -> Out:
         """Return the effect that stores the horizon, unless the stored one has reached `needed`."""
-        if needed <= self._persisted:
+        if needed <= self._persisted_horizon:
             return []
-        self._persisted = self._catalog.expired_until
-        return [flag_rows.store_expiry_horizon(self._persisted)]
+        self._persisted_horizon = self._catalog.expired_until
+        return [flag_rows.store_expiry_horizon(self._persisted_horizon)]
 
     def _is_expired(self, key: ArtifactKey) -> bool:
         newest = self._catalog.get(key)
@@ -174,29 +195,31 @@ class Expiry:
 
     def problems(self, now: float) -> list[Problem]:
         """Return what stays although its lifetime has passed, and why."""
-        return self._blocked_by_clock(now) + self._without_successor()
+        return self._clock_problems(now) + self._left_behind_problems()
 
-    def _without_successor(self) -> list[Problem]:
+    def _left_behind_problems(self) -> list[Problem]:
         """Return a warning about the expired checkpoints that stay here with no full successor in sight.
 
         Only this node can report them. Their author may have ended them for a successor that we have missed.
         Or they were pinned here while the user ended the whole run.
         """
-        held = list(filter(self._inventory.holds, self._kept))
-        kinds = dict.fromkeys(record.kind for record in held)
-        listed = (record for kind in kinds for record in self._catalog.listed(kind))
-        going_on = {record.series for record in listed}
-        stuck = (
-            record
-            for record in held
-            if (record.series not in going_on and not self._has_listed_successor(record))
-            or self._last_checkpoints.has_thinner_successor(record)
-        )
-        if not (names := sorted({record.name for record in stuck})):
+        held = [record for record in self._last_of_series if self._inventory.holds(record)]
+        listed_series: set[int] = set()
+        for kind in dict.fromkeys(record.kind for record in held):
+            listed_series.update(record.series for record in self._catalog.listed(kind))
+        names = sorted({record.name for record in held if self._is_left_behind(record, listed_series)})
+        if not names:
             return []
         text = f"deleted checkpoints stay here, as no later one has all their files: {names_text(names)}"
         remedy = "`ringgossip gc --force` deletes them, and all else that has ended; try it with --dry-run"
         return [problem("left_behind", text, remedy)]
+
+    def _is_left_behind(self, record: Record, listed_series: set[int]) -> bool:
+        """Return whether an expired checkpoint has no successor, or one that lacks some of its files."""
+        has_successor = record.series in listed_series or self._has_listed_successor(record)
+        if not has_successor:
+            return True
+        return self._last_checkpoints.has_thinner_successor(record)
 
     def _has_listed_successor(self, record: Record) -> bool:
         """Return whether the chain of a deleted checkpoint's successors leads to a listed artifact.
@@ -210,19 +233,26 @@ class Expiry:
         while newest is not None and newest.withdrawn and newest not in visited:
             visited.add(newest)
             successor = next(iter(partners_of(newest)), None)
-            newest = None if successor is None else self._catalog.get(newest.key._replace(name=successor))
+            if successor is None:
+                return False
+            newest = self._catalog.get(newest.key._replace(name=successor))
         return newest is not None and not self._catalog.unlisted(newest)
 
-    def _blocked_by_clock(self, now: float) -> list[Problem]:
+    def _clock_problems(self, now: float) -> list[Problem]:
         """Return a warning if an expiry is overdue because our clock is not confirmed."""
-        if self._clock.wall(now) < self._deadlines.next() + _OVERDUE or not (why := self._clock.doubt(now)):
+        if self._clock.wall(now) < self._deadlines.next() + _OVERDUE:
             return []
-        text = f"artifacts have passed their lifetime, but nothing can expire by age: {why}"
+        doubt = self._clock.doubt(now)
+        if not doubt:
+            return []
+        text = f"artifacts have passed their lifetime, but nothing can expire by age: {doubt}"
         return [problem("expiry_blocked", text, "they expire once an enrolled member confirms the clock")]
 
     def wake(self, now: float) -> Out:
         """Expire what is due, and remove replicas."""
-        out = self._advance(now) if now >= self._advance_at else []
+        out: Out = []
+        if now >= self._advance_at:
+            out += self._advance_horizon(now)
         if now >= self._sweep_at:
             for removal in self._sweep(now):
                 out += self._undo.expire(removal, now)
@@ -232,7 +262,7 @@ class Expiry:
         """Return a batch of the expired replicas that the guard lets go, and schedule the next sweep."""
         removals: list[RemoveCopy] = []
         blocking = Claim.NONE
-        self._kept = []
+        self._last_of_series = []
         # Oldest first: removing the visible version first would make its predecessor the only one.
         for record in sorted(self._expired_copies(now), key=lambda record: record.sequence):
             removal = RemoveCopy(record, Cause.EXPIRED, "it has expired")
@@ -240,18 +270,22 @@ class Expiry:
             if obstacle is None:
                 removals.append(removal)
             elif isinstance(obstacle, Claim) and Claim.SET_ASIDE not in obstacle:
+                # A copy that is set aside needs no further sweep: `UndoCopies` removes it.
                 blocking |= obstacle
                 if Claim.LAST_OF_SERIES in obstacle:
-                    self._kept.append(record)
+                    self._last_of_series.append(record)
             if len(removals) > _BATCH:
-                break
+                break  # The one beyond the batch shows that another sweep is needed.
         self._sweep_at = now + self._until_next_sweep(len(removals), blocking)
         return removals[:_BATCH]
 
     def _expired_copies(self, now: float) -> list[Record]:
-        """Return our copies of expired artifacts. Among many, visit only what `check` has noted."""
-        if now >= self._search_at:
-            self._search_at = now + rest_after(self._inventory.count())
+        """Return our copies of expired artifacts.
+
+        The more copies we hold, the rarer is a scan of them all. In between, only `_to_sweep` is visited.
+        """
+        if now >= self._full_scan_at:
+            self._full_scan_at = now + rest_after(self._inventory.count())
             held = self._inventory.versions()
         else:
             held = [record for key in self._to_sweep for record in self._versions.claims(key)]
@@ -265,11 +299,14 @@ class Expiry:
         This sweep found `removable` copies, and the claims in `blocking` kept the others.
         """
         if removable > _BATCH:
-            return _SWEEP_DELAY / 10
-        # Sidecars may go after their file: it is removed in this sweep, or its download ends.
-        sidecars_wait = Claim.SIDECARS in blocking and (removable or self._inventory.partial)
-        if blocking & _ENDS_UNNOTICED or sidecars_wait:
-            return _SWEEP_DELAY if removable else _RESWEEP
+            return _SHORT_SWEEP_DELAY
+        if blocking & _POLLED_CLAIMS:
+            return _SWEEP_DELAY if removable else _RETRY_DELAY
+        if Claim.SIDECARS in blocking:  # Sidecars can go only after their file.
+            if removable:
+                return _SWEEP_DELAY  # This sweep may remove that file.
+            if self._inventory.partial:
+                return _RETRY_DELAY  # That file's download may end.
         return NEVER
 
     def next_wakeup(self) -> float:

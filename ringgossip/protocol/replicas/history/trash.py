@@ -8,7 +8,7 @@ in the inventory, such as a pin or a running download. So does an overwritten ve
 
 A version in the trash keeps its file and its row in the index, but leaves the inventory. So it is not
 announced, served, delivered, repaired, uploaded or counted, and ten thousand of them slow no other rule
-down. When a user requests one, it is *recalled* (`trash_queries.py`): for a *lease* of ten minutes, it is both in
+down. When a user requests one, it is recalled (`trash_queries.py`): for a lease of ten minutes, it is both in
 the trash and in the inventory.
 
 The author decides which versions may be kept (`Life.history_from`), and `trash_order.py` which go first. A
@@ -36,24 +36,32 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Evict, Out, Restored, Tell
 from ringgossip.protocol.policy.quotas import Account, charge_of
-from ringgossip.protocol.replicas.history.trash_order import EndedSave, Limit, beyond
-from ringgossip.protocol.replicas.history.undo_copies import ENDED_TOGETHER, WEEK
+from ringgossip.protocol.replicas.history.trash_order import EndedSave, Limit, saves_to_delete
+from ringgossip.protocol.replicas.history.undo_copies import ENDED_TOGETHER, WEEK, undisputed_time
 from ringgossip.protocol.replicas.removal.keep_window import counts_toward_newest
 
 MAX_FILES: Final = 10_000
-_MAX_BYTES: Final = 20 * 10**9
-_DISK_SHARE: Final = 0.1
-_FREE_SHARE: Final = 0.2
+_MAX_BYTES: Final = 20 * 10**9  # the cap on the default budget
+_DISK_SHARE: Final = 0.1  # the default budget, as a share of the disk
+_FREE_SHARE: Final = 0.2  # the share of the disk that the trash leaves free
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles all files of a save
-_INTERVAL: Final = 30.0
+_INTERVAL: Final = 30.0  # seconds between routine checks
 _BATCH: Final = 1000  # files deleted per check
+_BATCH_PAUSE: Final = _DELAY / 10  # seconds until the next check, if more files have to go
+
+# A limit on age has no room, so each save with a weight exceeds it.
+_NO_ROOM: Final = 0
+_TOO_OLD: Final = 1
+_EXEMPT: Final = 0  # the weight of a save to which a limit does not apply
 
 
 def disk_at_start(restored: Restored) -> DiskUse | None:
     """Return the first reading of the disk, with the restored trash as free space."""
+    if restored.disk is None:
+        return None
     trashed = flag_rows.trashed(restored.flags)
     size = sum(record.size for record in restored.holdings if (record.key, record.sequence) in trashed)
-    return None if restored.disk is None else restored.disk.without(size)
+    return restored.disk.without(size)
 
 
 class Trash:
@@ -95,7 +103,9 @@ class Trash:
 
     def records(self, key: ArtifactKey | None = None) -> list[Record]:
         """Return the versions in the trash: all, or those of one artifact."""
-        return list(self._save_of if key is None else self._by_key.get(key, {}).values())
+        if key is None:
+            return list(self._save_of)
+        return list(self._by_key.get(key, {}).values())
 
     def budget(self) -> int:
         """Return the most bytes that the trash may take.
@@ -103,16 +113,21 @@ class Trash:
         That is `disk: {history_bytes}` if set. Otherwise it is a tenth of the disk and at most 20 GB, or 0 if
         the volume reports no plausible size.
         """
-        if (given := self._rules.settings.disk.history_bytes) is not None:
-            return given
+        configured = self._rules.settings.disk.history_bytes
+        if configured is not None:
+            return configured
         disk = self._disk
-        if disk is not None and not disk.is_plausible:
+        if disk is None:
+            return _MAX_BYTES
+        if not disk.is_plausible:
             return 0  # We could not notice that the volume is filling up.
-        return _MAX_BYTES if disk is None else min(_MAX_BYTES, int(_DISK_SHARE * (disk.used + disk.free)))
+        return min(_MAX_BYTES, int(_DISK_SHARE * (disk.used + disk.free)))
 
     def as_free(self, disk: DiskUse | None) -> DiskUse | None:
         """Return a reading of the disk in which the trash counts as free space."""
-        return None if disk is None else disk.without(self.size)
+        if disk is None:
+            return None
+        return disk.without(self.size)
 
     def ended_at(self, record: Record) -> int:
         """Return when a version that we hold was overwritten or deleted, in its author's Unix milliseconds.
@@ -126,7 +141,8 @@ class Trash:
         # We have restarted since, or got it only afterwards.
         newest = self._catalog.get(record.key) or record
         later = [held for held in self._versions.claims(record.key) if held.sequence > record.sequence]
-        return min(version.life.published_at for version in (*later, self._catalog.history_terms(newest)))
+        later.append(self._catalog.history_terms(newest))
+        return min(version.life.published_at for version in later)
 
     def takes(self, record: Record) -> bool:
         """Return whether a version that is about to be removed goes into the trash instead.
@@ -137,28 +153,33 @@ class Trash:
         newest = self._catalog.get(record.key)
         if newest is None or self._versions.is_ours(record) or record in self._refused:
             return False
-        if (
-            record.size > self.budget()
-            or not self.budget()
-            or not self._catalog.is_in_history(record, newest)
-        ):
+        budget = self.budget()
+        if budget == 0 or record.size > budget:
+            return False
+        if not self._catalog.is_in_history(record, newest):
             return False
         if record in self._save_of:
             return True  # It was recalled.
-        held = self._versions.claims(record.key)  # all versions of this name in the inventory
+        held = self._versions.claims(record.key)
         if any(other.root == record.root and other.sequence > record.sequence for other in held):
             return False  # A pin or a rollback has published the same content as a later version.
         if newest.life.renamed and newest.root == record.root:
             return False  # It lives on under its new name.
         if KINDS[record.kind].live:
-            # Such a file is published again and again as it grows, like a log. Keep only the last version
-            # before its deletion. If the name is in use again, `since` is the sequence of that deletion.
-            end_sequence = newest.sequence if self._catalog.unlisted(newest) else newest.life.since
-            return record.sequence <= end_sequence and not any(
-                record.sequence < other.sequence <= end_sequence for other in held
-            )
+            # Such a file is published again and again as it grows, like a log. One version is enough.
+            return self._is_last_before_deletion(record, newest, held)
         is_superseded = record != newest
         return is_superseded or bool(self._catalog.unlisted(newest))
+
+    def _is_last_before_deletion(self, record: Record, newest: Record, held: Iterable[Record]) -> bool:
+        """Return whether a version's file was deleted, and none in `held` is closer to that deletion."""
+        if self._catalog.unlisted(newest):
+            deletion_sequence = newest.sequence
+        else:
+            deletion_sequence = newest.life.since  # The name may be in use again after a deletion.
+        if record.sequence > deletion_sequence:
+            return False
+        return not any(record.sequence < other.sequence <= deletion_sequence for other in held)
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -168,15 +189,17 @@ class Trash:
             return []
         ended_at = max(1, self.ended_at(record))  # Storing 0 would delete the row.
         self._ended_at.pop(record, None)
-        out = self._drop_twin(record)
+        out = self._drop_duplicate(record)
         self._add(record, ended_at, now)
         return [*out, flag_rows.store_trashed(record.key, record.sequence, ended_at)]
 
     def _add(self, record: Record, ended_at: int, now: float) -> None:
         """Add a version as a save of its own. `_group` joins it with its other files at the next check."""
-        save = self._save_of[record] = EndedSave(ended_at)
+        save = EndedSave(ended_at)
         save.add(record)
-        self._saves[save] = self._ungrouped[record] = None
+        self._save_of[record] = save
+        self._saves[save] = None
+        self._ungrouped[record] = None
         self._by_key.setdefault(record.key, {})[record.root] = record
         self.size += record.size
         self._due = min(self._due, now + _DELAY)
@@ -191,9 +214,9 @@ class Trash:
         save.remove(record)
         if not save.files:
             del self._saves[save]
-        of_key = self._by_key.get(record.key, {})
-        of_key.pop(record.root, None)
-        if not of_key:
+        by_root = self._by_key.get(record.key, {})
+        by_root.pop(record.root, None)
+        if not by_root:
             self._by_key.pop(record.key, None)
         self._ungrouped.pop(record, None)
         self.size -= record.size
@@ -206,23 +229,25 @@ class Trash:
         """
         if self._saves:
             self._due = min(self._due, now + _DELAY)
-        return self.forget(record) if record in self._save_of else self._drop_twin(record)
+        if record in self._save_of:
+            return self.forget(record)
+        return self._drop_duplicate(record)
 
-    def _drop_twin(self, record: Record) -> Out:
+    def _drop_duplicate(self, record: Record) -> Out:
         """Remove from the trash the version of this artifact that has the same content, if there is one.
 
         A rollback publishes the bytes of version 3 as version 9. The store keeps one file for both and gives
         it to the later version, so 3 is no longer kept separately.
         """
-        twin = self._by_key.get(record.key, {}).get(record.root)
-        if twin is None:
+        duplicate = self._by_key.get(record.key, {}).get(record.root)
+        if duplicate is None:
             return []
-        ended_at = self.ended_at(twin)
-        out = self.forget(twin)
-        if not self._context.inventory.holds(twin):
-            return [*out, Evict(twin)]
-        # The twin is recalled, so it stays in the inventory until its lease ends.
-        put_newest(self._ended_at, twin, ended_at, MAX_FILES)
+        ended_at = self.ended_at(duplicate)
+        out = self.forget(duplicate)
+        if not self._context.inventory.holds(duplicate):
+            return [*out, Evict(duplicate)]
+        # The duplicate is recalled, so it stays in the inventory until its lease ends.
+        put_newest(self._ended_at, duplicate, ended_at, MAX_FILES)
         return out
 
     def superseded(self, newest: Record, before: Record | None) -> Out:
@@ -231,27 +256,39 @@ class Trash:
         Note when our copy ceased to be current, and delete the artifact's versions in the trash that may no
         longer be kept. A `withdraw` by the user deletes them; a deletion from a mirror does not.
         """
-        # This is `newest`, or the record with which another trainer has expired the name.
-        change = self._catalog.history_terms(newest)
-        held = self._versions.visible(newest.key)  # our newest complete version
-        is_outdated = held is not None and (change.withdrawn or held.root != newest.root)
-        # A growing file such as a log (`live`) is kept when it is deleted, but not when it is overwritten.
-        may_be_kept = change.life.history_from and (change.withdrawn or not KINDS[newest.kind].live)
-        if held is not None and is_outdated and may_be_kept and held not in self._ended_at:
-            put_newest(self._ended_at, held, change.life.published_at, MAX_FILES)
+        self._note_end_time(newest)
         unlisted = self._catalog.unlisted(newest)
-        if not unlisted and before is not None and before.life.history_from == newest.life.history_from:
+        has_same_history = before is not None and before.life.history_from == newest.life.history_from
+        if not unlisted and has_same_history:
             return []  # An ordinary new version: the author lets us keep the same old ones as before.
         if unlisted is Unlisted.RETIRED:
             return []  # Retiring a node deletes nothing.
-        ended = [
+        disallowed = [
             record for record in self.records(newest.key) if not self._catalog.is_in_history(record, newest)
         ]
-        return self.delete(ended, "its name was ended")
+        return self.delete(disallowed, "its name was ended")
+
+    def _note_end_time(self, newest: Record) -> None:
+        """Remember when `newest` overwrote or deleted our copy, if that copy may enter the trash later."""
+        # This is `newest`, or the record with which another trainer has expired the name.
+        change = self._catalog.history_terms(newest)
+        our_copy = self._versions.visible(newest.key)
+        if our_copy is None:
+            return
+        if not change.life.history_from:
+            return  # The author allows no history.
+        if not change.withdrawn:
+            if our_copy.root == newest.root:
+                return  # Our copy still has the current content.
+            if KINDS[newest.kind].live:
+                return  # A growing file, such as a log, is kept only when it is deleted.
+        if our_copy not in self._ended_at:
+            put_newest(self._ended_at, our_copy, change.life.published_at, MAX_FILES)
 
     def disk_measured(self, disk: DiskUse | None, now: float) -> None:
         """Handle a new reading of the disk."""
-        self._disk, self._size_at_reading = disk, self.size
+        self._disk = disk
+        self._size_at_reading = self.size
         if self._saves and self.size > self._room_on_disk():
             self._due = now
 
@@ -270,28 +307,35 @@ class Trash:
         """
         out: Out = []
         for record in records:
-            if not self._context.inventory.holds(record):
-                out += [Evict(record), Tell(ArtifactEvicted(record.key.text, record.sequence, reason, ()))]
-            out += self.forget(record)
-            if self._context.inventory.holds(record):
+            is_recalled = self._context.inventory.holds(record)
+            if is_recalled:
+                out += self.forget(record)
                 self._refused[record] = None
+            else:
+                out.append(Evict(record))
+                out.append(Tell(ArtifactEvicted(record.key.text, record.sequence, reason, ())))
+                out += self.forget(record)
         return out
 
     def wake(self, now: float) -> Out:
         """Delete the saves that are too old, or beyond a limit."""
         out = self._group()
-        going = beyond(self._limits(now), self._saves, self._context.clock.wall(now), self._yields)
-        self._due = now + _INTERVAL if len(going) < len(self._saves) else NEVER
-        deleted = 0
-        for save, reason in going.items():
-            if deleted >= _BATCH:
-                self._due = now + _DELAY / 10
+        wall = self._context.clock.wall(now)
+        to_delete = saves_to_delete(
+            self._limits(now), self._saves, wall, goes_first=self._is_by_restricted_author
+        )
+        will_be_empty = len(to_delete) == len(self._saves)
+        self._due = NEVER if will_be_empty else now + _INTERVAL
+        deleted_files = 0
+        for save, reason in to_delete.items():
+            if deleted_files >= _BATCH:
+                self._due = now + _BATCH_PAUSE
                 break
-            deleted += len(save.files)
+            deleted_files += len(save.files)
             out += self.delete(list(save.files), reason)
         return out
 
-    def _yields(self, save: EndedSave) -> bool:
+    def _is_by_restricted_author(self, save: EndedSave) -> bool:
         """Return whether a save's author may not publish models, and so must not displace them."""
         signer = self._catalog.certificate(save.sample.signer)
         return signer is not None and not allows_kind(signer.may, "models")
@@ -302,25 +346,31 @@ class Trash:
         while self._ungrouped:
             record, _ = self._ungrouped.popitem()
             save = self._save_of[record]
-            members = members_of(record, partial(self._ended_with, save)).files.values()
-            for other in dict.fromkeys(filter(None, map(self._save_of.get, members))):
-                if other is not save:
-                    self._merge(other, into=save)
+            files = members_of(record, partial(self._versions_ended_with, save)).files.values()
             # A claim, such as a slow peer's download, may keep a part of the save out of the trash for now.
-            coming = [file for file in members if file not in self._save_of]
-            for file in members:
+            still_claimed = []
+            for file in files:
                 self._ungrouped.pop(file, None)
-            if save.size + sum(file.size for file in coming) > self.budget():
-                self._refused |= dict.fromkeys(coming)
+                save_of_file = self._save_of.get(file)
+                if save_of_file is None:
+                    still_claimed.append(file)
+                elif save_of_file is not save:
+                    self._merge(save_of_file, into=save)
+            whole_size = save.size + sum(file.size for file in still_claimed)
+            if whole_size > self.budget():
+                self._refused |= dict.fromkeys(still_claimed)
                 out += self.delete(list(save.files), "its save exceeds the history's budget")
         return out
 
-    def _ended_with(self, save: EndedSave, name: str) -> Iterator[Record]:
+    def _versions_ended_with(self, save: EndedSave, name: str) -> Iterator[Record]:
         """Yield the versions of a name, in the trash or the inventory, that ended when `save` did."""
         key = save.sample.key._replace(name=name)
-        current = None if self._catalog.is_unlisted(key) else self._catalog.get(key)
+        current = None
+        if not self._catalog.is_unlisted(key):
+            current = self._catalog.get(key)
         for record in (*self.records(key), *self._versions.claims(key)):
-            if abs(self.ended_at(record) - save.ended_at) <= ENDED_TOGETHER and record != current:
+            ms_apart = abs(self.ended_at(record) - save.ended_at)
+            if ms_apart <= ENDED_TOGETHER and record != current:
                 yield record
 
     def _merge(self, other: EndedSave, *, into: EndedSave) -> None:
@@ -330,14 +380,9 @@ class Trash:
             self._save_of[record] = into
 
     def _limits(self, now: float) -> Iterator[Limit]:
-        """Yield the limits on the trash, in the order in which they are applied.
-
-        Each has a reason, the room, and a function that weighs a save. A limit on age has the room 0. A save
-        that is too old weighs 1 (True) and so exceeds it; the others weigh 0 and are exempt.
-        """
-        clock = self._context.clock
-        wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
-        yield Limit("its time in the history has passed", 0, partial(_is_too_old, wall))
+        """Yield the limits on the trash, in the order in which they are applied."""
+        wall = undisputed_time(self._context.clock, now)
+        yield Limit("its time in the history has passed", _NO_ROOM, partial(_weight_by_time_in_trash, wall))
         yield from self._limits_of_keep(wall)
         yield from self._limits_of_quotas()
         yield Limit("the history's budget is used up", self.budget(), lambda save: save.size)
@@ -350,13 +395,16 @@ class Trash:
         A fifth of the disk must stay free, or more if a local writer, such as a commit, has requested that
         (`disk.wanted`). The largest download that was refused must also fit above `floor_bytes`.
         """
-        if (disk := self._disk) is None:
+        disk = self._disk
+        if disk is None:
             return inf
-        refused = max((record.size for _, record, _ in self._context.transfer.progress.refused()), default=0)
+        refused_downloads = self._context.transfer.progress.refused()
+        largest_refused = max((record.size for _, record, _ in refused_downloads), default=0)
+        must_stay_free = max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
         # Each margin is negative if the trash has to shrink. `free` includes the `evictable` bytes, although
         # our optional files still occupy them.
-        writer_margin = disk.free - disk.evictable - max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
-        download_margin = disk.free - self._rules.settings.disk.floor_bytes - refused
+        writer_margin = disk.free - disk.evictable - must_stay_free
+        download_margin = disk.free - self._rules.settings.disk.floor_bytes - largest_refused
         return max(0.0, self._size_at_reading + min(writer_margin, download_margin))
 
     def _limits_of_keep(self, wall: float) -> Iterator[Limit]:
@@ -365,24 +413,33 @@ class Trash:
         With `newest: 5` and three models in the inventory, the trash may have two more.
         """
         reason = "`keep:` leaves no room for it"
-        kinds = {record.kind for record in self.records()}
-        for rule in (rule for rule in self._rules.settings.keep if rule.kind in kinds):
-            of_kind = (record for record in self._context.inventory.versions() if record.kind == rule.kind)
-            held = [
-                record for record in of_kind if record not in self and record.origin != self._context.name
-            ]
+        kinds_in_trash = {record.kind for record in self.records()}
+        for rule in self._rules.settings.keep:
+            if rule.kind not in kinds_in_trash:
+                continue
+            held = self._replicas_outside_trash(rule.kind)
             if rule.newest is not None:
-                room = rule.newest - sum(map(counts_toward_newest, held))
+                counted = [record for record in held if counts_toward_newest(record)]
+                room = rule.newest - len(counted)
                 yield Limit(reason, max(0, room), partial(_files_of_kind, rule.kind))
             if rule.bytes is not None:
                 room = rule.bytes - sum(record.size for record in held)
                 yield Limit(reason, max(0, room), partial(_bytes_of_kind, rule.kind))
             if rule.seconds is not None:
-                yield Limit(reason, 0, partial(_is_of_kind_and_older, rule.kind, wall - rule.seconds))
+                cutoff = wall - rule.seconds
+                yield Limit(reason, _NO_ROOM, partial(_weight_by_save_time, rule.kind, cutoff))
+
+    def _replicas_outside_trash(self, kind: str) -> list[Record]:
+        """Return the other authors' versions of a kind in our inventory, except the recalled ones."""
+        return [
+            record
+            for record in self._context.inventory.versions()
+            if record.kind == kind and record not in self and record.origin != self._context.name
+        ]
 
     def _limits_of_quotas(self) -> Iterator[Limit]:
         """Yield the room left in each `quota:` account, for the saves of the authors that share it."""
-        authors: dict[tuple[Account, int], set[str]] = {}
+        authors: dict[tuple[Account, int], set[str]] = {}  # by account and its room
         sample_by_author = {save.sample.origin: save.sample for save in self._saves}
         for record in sample_by_author.values():
             for account_and_room in self._context.transfer.quotas.room(record):
@@ -395,21 +452,37 @@ class Trash:
         return self._due
 
 
-def _is_too_old(wall: float, save: EndedSave) -> bool:
-    return wall >= min(save.ended_at / 1000 + WEEK, save.expires_at)
+# --- a save's weight under each limit -------------------------------------------------------------
+
+
+def _weight_by_time_in_trash(wall: float, save: EndedSave) -> int:
+    """Return `_TOO_OLD` if a save ended a week ago, or the lifetime of one of its files has passed."""
+    week_ends_at = save.ended_at / 1000 + WEEK
+    if wall >= min(week_ends_at, save.expires_at):
+        return _TOO_OLD
+    return _EXEMPT
+
+
+def _weight_by_save_time(kind: str, cutoff: float, save: EndedSave) -> int:
+    """Return `_TOO_OLD` if a save has this kind, and was published by Unix second `cutoff`."""
+    if save.sample.kind == kind and save.saved_at / 1000 <= cutoff:
+        return _TOO_OLD
+    return _EXEMPT
 
 
 def _files_of_kind(kind: str, save: EndedSave) -> int:
-    return len(save.files) if save.sample.kind == kind else 0
+    if save.sample.kind != kind:
+        return _EXEMPT
+    return len(save.files)
 
 
 def _bytes_of_kind(kind: str, save: EndedSave) -> int:
-    return save.size if save.sample.kind == kind else 0
-
-
-def _is_of_kind_and_older(kind: str, time: float, save: EndedSave) -> bool:
-    return save.sample.kind == kind and save.saved_at / 1000 <= time
+    if save.sample.kind != kind:
+        return _EXEMPT
+    return save.size
 
 
 def _charge_of_authors(origins: set[str], save: EndedSave) -> int:
-    return sum(map(charge_of, save.files)) if save.sample.origin in origins else 0
+    if save.sample.origin not in origins:
+        return _EXEMPT
+    return sum(charge_of(record) for record in save.files)

@@ -18,7 +18,7 @@ from typing import Final
 from ringgossip.content.record import Record
 
 _MIN_BYTES: Final = 4096  # Even an empty file takes room, and is one of the trash's 10,000 files at most.
-_MIN_CURRENT: Final = 1000  # milliseconds; signed times may be equal, or even out of order
+_MIN_CURRENT_MS: Final = 1000  # Signed times may be equal, or even out of order.
 
 
 @dataclass(slots=True, eq=False)
@@ -41,7 +41,8 @@ class EndedSave:
         self.files[record] = None
         self.size += record.size
         self.saved_at = max(self.saved_at, record.life.published_at)
-        self.expires_at = min(self.expires_at, record.expires_at or inf)
+        if record.expires_at:
+            self.expires_at = min(self.expires_at, record.expires_at)
 
     def remove(self, record: Record) -> None:
         """Remove a file."""
@@ -51,7 +52,9 @@ class EndedSave:
     def cost(self, wall: float) -> float:
         """Return bytes * time since the save ended / time for which it was current, at Unix second `wall`."""
         size = max(self.size, _MIN_BYTES * len(self.files))
-        return size * max(1.0, 1000 * wall - self.ended_at) / max(_MIN_CURRENT, self.ended_at - self.saved_at)
+        ms_since_end = max(1.0, 1000 * wall - self.ended_at)
+        ms_current = max(_MIN_CURRENT_MS, self.ended_at - self.saved_at)
+        return size * ms_since_end / ms_current
 
 
 @dataclass(slots=True)
@@ -66,30 +69,47 @@ class Limit:
     weigh: Callable[[EndedSave], int]
 
 
-def beyond(
-    limits: Iterable[Limit], saves: Iterable[EndedSave], wall: float, yields: Callable[[EndedSave], bool]
+def saves_to_delete(
+    limits: Iterable[Limit], saves: Iterable[EndedSave], wall: float, goes_first: Callable[[EndedSave], bool]
 ) -> dict[EndedSave, str]:
     """Return the saves to delete so that all limits are met, each with the reason of its limit.
 
     The limits are applied in order, each to the saves that still remain. Of the saves that count toward a
-    limit, those that `yields` selects and then the costliest are deleted until the rest fit. `wall` is the
-    time in Unix seconds.
+    limit, those that `goes_first` selects and then the costliest are deleted until the rest fit. `wall` is
+    the time in Unix seconds.
     """
-    staying = list(saves)
-    going: dict[EndedSave, str] = {}
+    remaining = list(saves)
+    reasons: dict[EndedSave, str] = {}
     for limit in limits:
-        weights = {save: weight for save in staying if (weight := limit.weigh(save))}
-        excess = sum(weights.values()) - limit.room
+        surplus = _saves_beyond(limit, remaining, wall, goes_first)
+        if surplus:
+            reasons |= dict.fromkeys(surplus, limit.reason)
+            remaining = [save for save in remaining if save not in reasons]
+    return reasons
+
+
+def _saves_beyond(
+    limit: Limit, saves: list[EndedSave], wall: float, goes_first: Callable[[EndedSave], bool]
+) -> list[EndedSave]:
+    """Return the saves to delete so that one limit is met, in the order of deletion."""
+    weights: dict[EndedSave, int] = {}
+    for save in saves:
+        weight = limit.weigh(save)
+        if weight:
+            weights[save] = weight
+    excess = sum(weights.values()) - limit.room
+    if excess <= 0:
+        return []
+
+    def deletion_priority(save: EndedSave) -> tuple[bool, bool, float]:
+        # A save that cannot fit even alone goes before all, so that it displaces no other.
+        can_never_fit = weights[save] > limit.room
+        return can_never_fit, goes_first(save), save.cost(wall)
+
+    surplus = []
+    for save in sorted(weights, key=deletion_priority, reverse=True):
+        surplus.append(save)
+        excess -= weights[save]
         if excess <= 0:
-            continue
-        # A save that cannot fit even alone goes first, so that it displaces no other.
-        costs = {
-            save: (weight > limit.room, yields(save), save.cost(wall)) for save, weight in weights.items()
-        }
-        for save in sorted(costs, key=costs.__getitem__, reverse=True):
-            going[save] = limit.reason
-            excess -= weights[save]
-            if excess <= 0:
-                break
-        staying = [save for save in staying if save not in going]
-    return going
+            break
+    return surplus

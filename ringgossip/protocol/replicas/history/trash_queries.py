@@ -12,7 +12,7 @@ user's command sends a query (`HistoryWanted`) to every linked member. There are
 A query is a listing if both `sequence` and `near` are 0.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -32,7 +32,8 @@ _MAX_ROWS: Final = 10 * MAX_FILES  # in one survey
 _ROWS_PER_SECOND: Final = MAX_FILES // 2  # for each member; one that queries nonstop gets 2.5 % of a core
 _SCANNED_PER_ROW: Final = 20  # Skipping this many versions costs as much as sending one row.
 _TOKEN_SHARES: Final = 4  # One token admits many nodes, so all token nodes together count as this many.
-_TOKEN_NODES: Final = PeerId(b"")
+_TOKEN_NODES: Final = PeerId(b"")  # the one account that all token nodes share in `_token_quota`
+_MAX_REQUEST_ID: Final = 2**32 - 1
 
 
 class Row(NamedTuple):
@@ -57,16 +58,18 @@ class Survey:
 
     def add(self, rows: tuple[HistoryRow, ...], holder: PeerId) -> None:
         """Merge one holder's rows into the survey. New versions beyond `_MAX_ROWS` are ignored."""
-        for row in map(Row._make, rows):
+        for fields in rows:
+            row = Row(*fields)
             version = row.origin, row.name, row.sequence
-            if version in self.rows or len(self.rows) < _MAX_ROWS:
-                known, holders = self.rows.get(version, (row, {}))
+            if version in self.rows:
+                earliest, holders = self.rows[version]
                 # Keep the earliest `ended_at`. A node that fetched the version only after it was overwritten
                 # did not see that happen, and may report too late a time.
-                self.rows[version] = (
-                    (row if row.ended_at < known.ended_at else known),
-                    holders | {holder: None},
-                )
+                if row.ended_at < earliest.ended_at:
+                    earliest = row
+                self.rows[version] = earliest, holders | {holder: None}
+            elif len(self.rows) < _MAX_ROWS:
+                self.rows[version] = row, {holder: None}
 
 
 class TrashQueries:
@@ -78,7 +81,7 @@ class TrashQueries:
         self._versions = context.versions
         self._trash = trash
         self._surveys: dict[int, Survey] = {}
-        self._request = 0
+        self._last_request = 0
         self._quota = PeerQuota(_ROWS_PER_SECOND, _MAX_ROWS)
         self._token_quota = PeerQuota(_TOKEN_SHARES * _ROWS_PER_SECOND, _TOKEN_SHARES * _MAX_ROWS)
 
@@ -86,18 +89,30 @@ class TrashQueries:
 
     def begin(self, query: HistoryWanted, now: float) -> tuple[Survey, Out]:
         """Put a query to ourselves and to the linked members. The caller must `end` the survey."""
-        context = self._context
-        members = filter(None, map(context.membership.member, context.dialing.peers()))
-        peers = [member.peer for member in members if member.is_live and HISTORY in member.facts.abilities]
-        self._request = self._request % (2**32 - 1) + 1
-        survey = self._surveys[self._request] = Survey(self._request, dict.fromkeys(peers))
-        survey.add(self._rows(query), context.me)
+        me = self._context.me
+        peers = self._peers_to_query()
+        self._last_request = self._last_request % _MAX_REQUEST_ID + 1  # Ids wrap around to 1.
+        survey = Survey(self._last_request, awaited=dict.fromkeys(peers))
+        self._surveys[survey.request] = survey
+        survey.add(self._rows(query), me)
         message = replace(query, request=survey.request)
-        return survey, [*self._recall(query, context.me, now), *(Send(peer, message, LINK) for peer in peers)]
+        out = self._recall(query, me, now)
+        for peer in peers:
+            out.append(Send(peer, message, LINK))
+        return survey, out
+
+    def _peers_to_query(self) -> list[PeerId]:
+        """Return the linked members that are alive and understand these queries."""
+        peers = []
+        for peer in self._context.dialing.peers():
+            member = self._context.membership.member(peer)
+            if member is not None and member.is_live and HISTORY in member.facts.abilities:
+                peers.append(member.peer)
+        return peers
 
     def is_answered(self, survey: Survey) -> bool:
         """Return whether every queried member has answered, died, or lost its link to us."""
-        linked = filter(self._context.dialing.linked, survey.awaited)
+        linked = [peer for peer in survey.awaited if self._context.dialing.linked(peer)]
         return not self._context.placement.living(linked)
 
     def listed(self, answer: HistoryList, sender: PeerId) -> Out:
@@ -126,62 +141,78 @@ class TrashQueries:
         if not all(quota.has(account, now) for account, quota in quotas.items()):
             return []
         rows = self._rows(query)
-        scanned = len(self._in_trash(query)) if query.name else self._context.inventory.count() + MAX_FILES
+        cost = self._cost_in_rows(query, len(rows))
         for account, quota in quotas.items():
-            quota.spend(account, 1 + len(rows) + scanned / _SCANNED_PER_ROW, now)
-        # Even without rows there is one part, since the requester waits for a part that is marked as last.
-        parts = [
-            rows[start : start + MAX_HISTORY_ROWS] for start in range(0, len(rows) or 1, MAX_HISTORY_ROWS)
-        ]
-        answers = [Send(sender, HistoryList(query.request, part, part is parts[-1]), LINK) for part in parts]
-        return [*self._recall(query, sender, now), *answers]
+            quota.spend(account, cost, now)
+        out = self._recall(query, sender, now)
+        for part in _answer_parts(query.request, rows):
+            out.append(Send(sender, part, LINK))
+        return out
+
+    def _cost_in_rows(self, query: HistoryWanted, sent_rows: int) -> float:
+        """Return what an answer counts toward the rate limit: 1, its rows, and the work of finding them."""
+        if query.name:
+            scanned = len(self._matches_in_trash(query))
+        else:
+            scanned = self._context.inventory.count() + MAX_FILES
+        return 1 + sent_rows + scanned / _SCANNED_PER_ROW
 
     def _rows(self, query: HistoryWanted) -> tuple[HistoryRow, ...]:
         """Return a row for each matching version here that is no longer current; none for a recall."""
-        is_recall = query.sequence or query.near
-        if is_recall:
+        if _is_recall(query):
             return ()
-        return tuple(
-            (
-                record.origin,
-                record.name,
-                record.sequence,
-                record.size,
-                record.life.published_at,
-                self._trash.ended_at(record),
-            )
-            for record in dict.fromkeys((*self._in_trash(query), *self._claimed(query)))
-        )
+        records = [*self._matches_in_trash(query), *self._matches_in_inventory(query)]
+        distinct_records = dict.fromkeys(records)  # A recalled version is in both.
+        return tuple(self._row_of(record) for record in distinct_records)
 
-    def _in_trash(self, query: HistoryWanted) -> list[Record]:
+    def _row_of(self, record: Record) -> HistoryRow:
+        ended_at = self._trash.ended_at(record)
+        return record.origin, record.name, record.sequence, record.size, record.life.published_at, ended_at
+
+    def _matches_in_trash(self, query: HistoryWanted) -> list[Record]:
         """Return the versions in our trash that match a query's kind, name and origin."""
         if not query.name:
             return [record for record in self._trash.records() if _matches(query, record)]
-        return [record for key in self._keys(query) for record in self._trash.records(key)]
+        return [record for key in self._matching_keys(query) for record in self._trash.records(key)]
 
-    def _keys(self, query: HistoryWanted) -> list[ArtifactKey]:
+    def _matching_keys(self, query: HistoryWanted) -> list[ArtifactKey]:
         """Return the artifacts that a query with a name covers."""
-        wanted = query.name.decode(errors="replace")
-        names = (wanted, f"{wanted}/") if query.kind in self._catalog.kinds else ()
-        named = (newest for name in names for newest in self._catalog.named(query.kind, name))
-        return [newest.key for newest in named if _matches(query, newest)]
+        if query.kind not in self._catalog.kinds:
+            return []
+        file_name = query.name.decode(errors="replace")
+        folder_name = f"{file_name}/"
+        keys = []
+        for name in (file_name, folder_name):
+            for newest in self._catalog.named(query.kind, name):
+                if _matches(query, newest):
+                    keys.append(newest.key)
+        return keys
 
-    def _claimed(self, query: HistoryWanted) -> Iterator[Record]:
+    def _matches_in_inventory(self, query: HistoryWanted) -> Iterator[Record]:
         """Yield the matching versions that were overwritten or deleted, but that we keep outside the trash.
 
-        Such a version has a *claim*: a reason to keep it, such as a pin or a lease.
+        Such a version has a claim: a reason to keep it, such as a pin or a lease.
         """
-        of_name = (record for key in self._keys(query) for record in self._versions.claims(key))
-        for record in of_name if query.name else self._context.inventory.versions():
+        held: Iterable[Record]
+        if query.name:
+            held = (record for key in self._matching_keys(query) for record in self._versions.claims(key))
+        else:
+            held = self._context.inventory.versions()
+        for record in held:
             if not _matches(query, record) or not self._versions.claims_on(record):
                 continue
-            is_outdated = self._versions.visible(record.key) != record  # It is not our newest copy.
-            is_growing_file = KINDS[record.kind].live
-            if not is_growing_file:
-                # A model is also outdated if the catalog has newer content that we have not downloaded yet.
-                is_outdated |= (self._catalog.get(record.key) or record).root != record.root
-            if is_outdated or self._catalog.is_unlisted(record.key):
+            if self._is_overwritten(record) or self._catalog.is_unlisted(record.key):
                 yield record
+
+    def _is_overwritten(self, record: Record) -> bool:
+        """Return whether a later version has replaced one that we hold."""
+        has_newer_copy = self._versions.visible(record.key) != record
+        is_growing_file = KINDS[record.kind].live
+        if is_growing_file:
+            return has_newer_copy
+        # A model is also overwritten if the catalog has newer content that we have not downloaded yet.
+        newest = self._catalog.get(record.key) or record
+        return has_newer_copy or newest.root != record.root
 
     def _recall(self, query: HistoryWanted, requester: PeerId, now: float) -> Out:
         """Lease the requested versions from our trash, and announce them, at once to the requester.
@@ -189,26 +220,53 @@ class TrashQueries:
         A query by time gets the `_NEAREST` versions to that time. A query that only lists gets none, and
         neither does a member that may not read them.
         """
-        is_recall = query.name and (query.sequence or query.near)
-        if not is_recall:
+        if not query.name or not _is_recall(query):
             return []
-        refusal = self._context.rules.read_refusal
-        is_local = requester == self._context.me
-        records = [record for record in self._in_trash(query) if is_local or not refusal(requester, record)]
-        if query.sequence:
-            records = [record for record in records if record.sequence == query.sequence]
-        else:
-            by_distance = sorted(records, key=lambda record: abs(record.life.published_at - query.near))
-            records = by_distance[:_NEAREST]
+        is_remote = requester != self._context.me
+        records = self._matches_in_trash(query)
+        if is_remote:
+            records = [
+                record for record in records if not self._context.rules.read_refusal(requester, record)
+            ]
         out: Out = []
-        for record in records:
+        for record in _selected_by_recall(query, records):
             self._versions.recall(record, now)
             out += self._context.replica_map.held(record, [requester], now)
-        # Another member may have recalled the version a moment ago, and its announcement is still queued.
-        return out if is_local else out + self._context.replica_map.catch_up(requester)
+        if is_remote:
+            # Another member may have recalled the version a moment ago, and its announcement is still queued.
+            out += self._context.replica_map.catch_up(requester)
+        return out
+
+
+def _is_recall(query: HistoryWanted) -> bool:
+    return query.sequence != 0 or query.near != 0
+
+
+def _selected_by_recall(query: HistoryWanted, records: list[Record]) -> list[Record]:
+    """Return the versions that have a recall's sequence or, if it has none, are nearest to its time."""
+    if query.sequence:
+        return [record for record in records if record.sequence == query.sequence]
+    by_distance = sorted(records, key=lambda record: abs(record.life.published_at - query.near))
+    return by_distance[:_NEAREST]
+
+
+def _answer_parts(request: int, rows: tuple[HistoryRow, ...]) -> list[HistoryList]:
+    """Split an answer's rows into messages."""
+    if not rows:
+        return [HistoryList(request, (), last=True)]  # The requester waits for a part that is marked as last.
+    parts = []
+    for start in range(0, len(rows), MAX_HISTORY_ROWS):
+        stop = start + MAX_HISTORY_ROWS
+        parts.append(HistoryList(request, rows[start:stop], last=stop >= len(rows)))
+    return parts
 
 
 def _matches(query: HistoryWanted, record: Record) -> bool:
     """Return whether a query covers a version. An empty name or origin matches all; `a` also matches `a/`."""
-    is_named = not query.name or record.name.encode() in (query.name, query.name + b"/")
-    return record.kind == query.kind and is_named and query.origin in ("", record.origin)
+    if record.kind != query.kind:
+        return False
+    if query.origin and record.origin != query.origin:
+        return False
+    if not query.name:
+        return True
+    return record.name.encode() in (query.name, query.name + b"/")

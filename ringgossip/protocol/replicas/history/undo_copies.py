@@ -5,9 +5,9 @@ folder whose deletions are replicated too). Its node cannot know whether that wa
 change as `Life.undoable`. Each node that had received the old file then keeps it as an *undo copy*, for
 `versions`, `wait --version` and `rollback`. An undo copy is one of two things:
 
-- An overwritten version. `holdings/inventory.py` chooses these (`Claim.UNDO`): the previous version of each name, the
-  version that an older file replaced, and the last version before each of the author's latest restarts
-  (`protocol/catalog/going_back.py`).
+- An overwritten version. `holdings/inventory.py` chooses these (`Claim.UNDO`): the previous version of each
+  name, the version that an older file replaced, and the last version before each of the author's latest
+  restarts (`protocol/catalog/going_back.py`).
 - A deleted file. The author announces the deletion with an *end*: a record that has `withdrawn` set. We then
   *set aside* our copy: it stays in the store, but is no longer delivered. When the trainer later deletes
   `step-200.pth`, that file *displaces* `step-100.pth` as the undo copy of their *series* (the checkpoints
@@ -25,7 +25,7 @@ version of a name is the newest complete one on this node.
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.markers import is_marker
@@ -36,6 +36,7 @@ from ringgossip.content.sidecars import is_bundle
 from ringgossip.content.steps import SAME_STEP
 from ringgossip.events import ArtifactSetAside
 from ringgossip.protocol import flag_rows
+from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, Tell
 from ringgossip.protocol.policy.eligibility import disk_stops
@@ -44,10 +45,27 @@ from ringgossip.protocol.replicas.removal.keep_rules import KeepRules
 
 WEEK: Final = 7 * 86400.0
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles many changes
-_INTERVAL: Final = 30.0
+_INTERVAL: Final = 30.0  # seconds between routine checks
 _COPIES_OF_NEXT_SAVE: Final = 2  # The next save needs room for a replica and for a delivered copy.
 ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
 _SAVED_TOGETHER: Final = 5000  # milliseconds within which files are taken for one save, if no record says so
+
+
+def undisputed_time(clock: ClusterClock, now: float) -> float:
+    """Return Unix seconds; 0 while the members disagree with our clock, so that nothing is too old then."""
+    confirmed = clock.confirmed(now)
+    if confirmed:
+        return confirmed
+    return clock.uncontested(now)
+
+
+class _Findings(NamedTuple):
+    """What a check computes once, before it decides about each undo copy."""
+
+    displaced: set[Record]
+    too_old: set[Record]
+    kinds_beyond_keep: set[str]
+    largest_failed_download: int  # bytes
 
 
 class UndoCopies:
@@ -71,17 +89,22 @@ class UndoCopies:
         """Load what is set aside, so that it is not delivered again. Restore the catalog and copies first."""
         for key, sequence in flag_rows.set_aside(flags).items():
             end = self._catalog.get(key)
-            if end is not None and end.sequence == sequence and self._versions.visible(key) is not None:
+            if end is None or end.sequence != sequence:
+                continue  # The row is not about the name's newest record.
+            if self._versions.visible(key) is not None:
                 self._ends[key] = end
         if self.copies():
             self.changed(self._context.started_at)
 
     def copies(self) -> list[Record]:
         """Return all undo copies: the overwritten versions, and the deleted files that are set aside."""
-        return [*self._versions.previous_versions(), *self._set_aside()]
+        return [*self._versions.previous_versions(), *self._set_aside_copies()]
 
-    def _set_aside(self) -> Iterator[Record]:
-        return filter(None, map(self._versions.visible, self._ends))
+    def _set_aside_copies(self) -> Iterator[Record]:
+        for key in self._ends:
+            record = self._versions.visible(key)
+            if record is not None:
+                yield record
 
     def is_set_aside(self, key: ArtifactKey) -> bool:
         """Return whether an artifact has expired, and its copy counts as removed for `deliver:`."""
@@ -98,9 +121,11 @@ class UndoCopies:
         """
         record = removal.record
         end = self._catalog.get(record.key)
-        if end is None or not self._catalog.has_history(end) or self._versions.visible(record.key) != record:
+        if end is None or not self._catalog.has_history(end):
             return [removal]
-        if not self._is_protected(record, end) and not self._versions.is_leased(record):
+        if self._versions.visible(record.key) != record:
+            return [removal]  # Only our newest copy of a name is set aside.
+        if not self._qualifies_as_undo_copy(record, end) and not self._versions.is_leased(record):
             return [removal]
         self._ends[record.key] = end
         # A pledge is our promise to another node, such as a draining trainer, to keep a copy for ten minutes.
@@ -112,32 +137,36 @@ class UndoCopies:
             Tell(ArtifactSetAside(record.key.text, record.sequence)),
         ]
 
-    def _is_protected(self, record: Record, end: Record) -> bool:
+    def _qualifies_as_undo_copy(self, record: Record, end: Record) -> bool:
         """Return whether our copy of a deleted file qualifies as an undo copy. `end` is its deletion.
 
         An author normally keeps none, since its copy is the very file that the user has deleted. It does if
         two trainers each save a part of every checkpoint. The other trainer may have the only replica of our
         part of `step-100`. If its machine were lost while saving `step-200`, neither would be complete.
         """
-        # A bundle packs a model's sidecars, such as its checksum. It stays for as long as the model does.
-        if not end.is_undoable_end or is_bundle(record):
+        if not end.is_undoable_end:
             return False
-        return not self._versions.is_ours(record) or self.has_other_trainer(record)
+        if is_bundle(record):
+            # A bundle packs a model's sidecars, such as its checksum. It stays for as long as the model does.
+            return False
+        if self._versions.is_ours(record):
+            return self.has_other_trainer(record)
+        return True
 
     def has_other_trainer(self, record: Record) -> bool:
         """Return whether we hold a file that another node has saved in this series, at about this time."""
+        if record.kind != "models":
+            return False
         since = record.life.published_at - SAME_STEP
-        others = (
-            other
-            for other in self._context.inventory.of_series(record.series)
-            if other.origin != record.origin
-        )
-        return record.kind == "models" and any(other.life.published_at >= since for other in others)
+        series = self._context.inventory.of_series(record.series)
+        return any(other.origin != record.origin and other.life.published_at >= since for other in series)
 
     def forget(self, key: ArtifactKey) -> Out:
         """Stop treating an artifact as set aside: it has a new record, or its copy is gone."""
-        end = self._ends.pop(key, None)
-        return [] if end is None else [flag_rows.store_set_aside(key, sequence=0)]  # 0 deletes the row.
+        if key not in self._ends:
+            return []
+        del self._ends[key]
+        return [flag_rows.store_set_aside(key, sequence=0)]  # 0 deletes the row.
 
     def changed(self, now: float) -> None:
         """Schedule a check, because there may be a new undo copy."""
@@ -146,72 +175,99 @@ class UndoCopies:
     def disk_measured(self, now: float) -> None:
         """Handle a new reading of the disk: check at once if the undo copies are now in the way."""
         self._freed = 0
-        if self._due != NEVER and self._is_disk_short(self._largest_failed_download(), self._bytes()):
+        if self._due == NEVER:
+            return  # There are no undo copies.
+        if self._is_disk_short(self._largest_failed_download(), self._total_bytes()):
             self._due = now
 
     # --- what goes --------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Propose the removal of the undo copies that are displaced or too old, or whose room is needed.
-
-        Age alone does not remove the *last whole save*. If a new model has arrived but its optimizer was
-        lost, readers fall back to the previous pair. Only such undo copies are still delivered, repaired and
-        handed over.
-        """
+        """Propose the removal of the undo copies that are displaced or too old, or whose room is needed."""
         if now < self._due:
             return []
         copies = self.copies()
         self._due = now + _INTERVAL if copies else NEVER
-        displaced = self._displaced()
-        aged = [record for record in copies if self._is_too_old(record, now)]
-        too_old = set(aged).difference(self._context.placement.maybe_of_last_whole_save(aged))
-        kinds_beyond_keep = self._kinds_beyond_keep(copies, displaced)
-        failed_download = self._largest_failed_download()
-        releasable = self._bytes()
+        displaced = self._displaced_copies()
+        findings = _Findings(
+            displaced=displaced,
+            too_old=self._removable_by_age(copies, now),
+            kinds_beyond_keep=self._kinds_beyond_keep(copies, displaced),
+            largest_failed_download=self._largest_failed_download(),
+        )
+        return self._propose_removals(copies, findings, now)
+
+    def _propose_removals(self, copies: list[Record], findings: _Findings, now: float) -> Out:
+        """Return a removal for each undo copy that has a reason to go, if the guard allows it."""
+        releasable = self._total_bytes()
         out: Out = []
         # Displaced copies come first: they go anyway, and may make enough room. Next are the versions from
         # before an author's restarts, which are only a precaution. Within each group, the largest is first.
         precautions = set(self._versions.from_earlier_runs())
         has_removed_precaution = False
-        copies.sort(key=lambda record: (record not in displaced, record not in precautions, -record.size))
-        for record in copies:
+        least_valuable_first = sorted(
+            copies,
+            key=lambda record: (record not in findings.displaced, record not in precautions, -record.size),
+        )
+        for record in least_valuable_first:
             if has_removed_precaution and record not in precautions:
                 # Removing the precautions may be enough, but `keep:` and `quota:` show that only at the next
                 # check. Spare the more valuable copies until then.
                 self.changed(now)
                 break
-            if record in displaced:
-                reason = "it has expired"
-            elif record in too_old:
-                reason = "the time to undo its replacement has passed"
-            elif self._guard.has_later_step_back(record):
-                reason = "other nodes have saved this name since"
-            elif record.kind in kinds_beyond_keep or self._context.transfer.quotas.is_short(record):
-                reason = "`keep:` or `quota:` leaves no room for it"
-            elif self._is_disk_short(max(_COPIES_OF_NEXT_SAVE * record.size, failed_download), releasable):
-                reason = "the disk is short of space"
-            else:
+            reason = self._reason_to_remove(record, findings, releasable)
+            if reason is None:
                 continue
             removal = RemoveCopy(record, Cause.UNDO_OVER, reason)
-            if not self._guard.obstacle(removal, now):
-                self._freed += record.size
-                releasable -= record.size
-                has_removed_precaution |= record in precautions
-                out.append(removal)
+            if self._guard.obstacle(removal, now):
+                continue
+            out.append(removal)
+            self._freed += record.size
+            releasable -= record.size
+            if record in precautions:
+                has_removed_precaution = True
         return out
 
-    def _displaced(self) -> set[Record]:
+    def _reason_to_remove(self, record: Record, findings: _Findings, releasable: int) -> str | None:
+        """Return why an undo copy should go, or None. `releasable` is the size of all that are left."""
+        if record in findings.displaced:
+            return "it has expired"
+        if record in findings.too_old:
+            return "the time to undo its replacement has passed"
+        if self._guard.has_later_step_back(record):
+            return "other nodes have saved this name since"
+        if record.kind in findings.kinds_beyond_keep or self._context.transfer.quotas.is_short(record):
+            return "`keep:` or `quota:` leaves no room for it"
+        needed = max(_COPIES_OF_NEXT_SAVE * record.size, findings.largest_failed_download)
+        if self._is_disk_short(needed, releasable):
+            return "the disk is short of space"
+        return None
+
+    def _removable_by_age(self, copies: list[Record], now: float) -> set[Record]:
+        """Return the copies that are too old, except those that may be part of the last whole save.
+
+        If a new model has arrived but its optimizer was lost, readers fall back to the previous pair. Only
+        such undo copies are still delivered, repaired and handed over.
+        """
+        too_old = [record for record in copies if self._is_too_old(record, now)]
+        still_needed = self._context.placement.maybe_of_last_whole_save(too_old)
+        return set(too_old).difference(still_needed)
+
+    def _displaced_copies(self) -> set[Record]:
         """Return the copies that are set aside, except the last deleted checkpoint of each author's series.
 
         The end states the series. If a user deletes `best.pth` and no complete save replaces it, the author
         gives that file a series of its own, so that no later deletion displaces it.
         """
-        by_series: dict[tuple[str, int], list[Record]] = {}
-        for record in self._set_aside():
-            if self._is_protected(record, self._ends[record.key]):
-                by_series.setdefault((record.origin, self._ends[record.key].series), []).append(record)
-        staying = {record for ended in by_series.values() for record in self._last_checkpoint(ended)}
-        return set(self._set_aside()) - staying
+        by_author_and_series: dict[tuple[str, int], list[Record]] = {}
+        for record in self._set_aside_copies():
+            end = self._ends[record.key]
+            if self._qualifies_as_undo_copy(record, end):
+                by_author_and_series.setdefault((record.origin, end.series), []).append(record)
+        staying: set[Record] = set()
+        for ended in by_author_and_series.values():
+            staying.update(self._last_checkpoint(ended))
+        return set(self._set_aside_copies()) - staying
 
     def _last_checkpoint(self, ended: list[Record]) -> list[Record]:
         """Return the files of the checkpoint that ended last; of several that ended at once, the newest.
@@ -221,19 +277,26 @@ class UndoCopies:
         is nothing else.
         """
         ended_at = {record: self._ends[record.key].life.published_at for record in ended}
-        _, last_ended_at = max((not is_marker(record), ended_at[record]) for record in ended)
-        together = [record for record in ended if ended_at[record] >= last_ended_at - ENDED_TOGETHER]
-        last = max(together, key=lambda record: (not is_marker(record), position(record)))
-        # A record's partners are the files that it was saved with.
-        if last.life.partners:
-            save = self._context.placement.save_of(last).files
-            return [
-                record
-                for record in together
-                if record.name in save or any(name in save for name in partners_of(record))
-            ]
-        # Release 0.6.0 names no partners of new files, so compare the files' times.
-        return [record for record in together if _series_time(last) - _series_time(record) <= _SAVED_TOGETHER]
+        last_ended_at = max(ended_at[record] for record in _prefer_non_markers(ended))
+        ended_last = [record for record in ended if ended_at[record] >= last_ended_at - ENDED_TOGETHER]
+        newest = max(_prefer_non_markers(ended_last), key=position)
+        return self._saved_with(newest, ended_last)
+
+    def _saved_with(self, newest: Record, files: list[Record]) -> list[Record]:
+        """Return those of `files` that belong to the save of `newest`.
+
+        A record's partners are the files that it was saved with.
+        """
+        if not newest.life.partners:
+            # Release 0.6.0 names no partners of new files, so compare the files' times.
+            earliest = _series_time(newest) - _SAVED_TOGETHER
+            return [record for record in files if _series_time(record) >= earliest]
+        names_in_save = self._context.placement.save_of(newest).files
+        return [
+            record
+            for record in files
+            if record.name in names_in_save or any(name in names_in_save for name in partners_of(record))
+        ]
 
     def _is_too_old(self, record: Record, now: float) -> bool:
         """Return whether this copy was overwritten or deleted at least a week ago.
@@ -241,18 +304,21 @@ class UndoCopies:
         A deleted file is also too old once its own lifetime has passed. While the members disagree with our
         clock, no copy is too old.
         """
-        clock = self._context.clock
-        wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
-        change = self._ends.get(record.key) or self._versions.visible(record.key) or record
+        wall = undisputed_time(self._context.clock, now)
+        if record.key in self._ends:
+            successor = self._ends[record.key]
+        else:
+            successor = self._versions.visible(record.key) or record
         # If another trainer has expired the name, its record has the time of the change.
-        change = self._catalog.history_terms(change)
+        change = self._catalog.history_terms(successor)
         if change.withdrawn and 0 < record.expires_at <= wall:
             return True  # Its lifetime (`seconds`) would have ended it by now.
         return wall >= change.life.published_at / 1000 + WEEK
 
     def _kinds_beyond_keep(self, copies: list[Record], displaced: set[Record]) -> set[str]:
         """Return the kinds whose `keep:` is exceeded if undo copies count too."""
-        kinds = {rule.kind for rule in self._rules.settings.keep} & {record.kind for record in copies}
+        limited_kinds = {rule.kind for rule in self._rules.settings.keep}
+        kinds = limited_kinds & {record.kind for record in copies}
         if not kinds:
             return set()
         held = dict.fromkeys((*self._versions.all_visible(), *self._versions.kept(), *copies))
@@ -263,7 +329,7 @@ class UndoCopies:
         failed = self._context.transfer.progress.refused()
         return max((record.size for _, record, _ in failed), default=0)
 
-    def _bytes(self) -> int:
+    def _total_bytes(self) -> int:
         return sum(record.size for record in self.copies())
 
     def _is_disk_short(self, needed: int, releasable: int) -> bool:
@@ -279,16 +345,23 @@ class UndoCopies:
         limits = self._rules.settings.disk
         if me.disk is None:
             return False
-        with_next = _grown(me.disk, needed - self._freed)
-        if with_next.free < limits.floor_bytes:
+        with_needed = _grown(me.disk, needed - self._freed)
+        if with_needed.free < limits.floor_bytes:
             return True  # Not even a model would arrive.
-        if disk_stops(me.disk_stopped, _grown(me.disk, -releasable - self._freed), limits):
+        without_undo_copies = _grown(me.disk, -releasable - self._freed)
+        if disk_stops(me.disk_stopped, without_undo_copies, limits):
             return False  # Other kinds are refused anyway.
-        return disk_stops(me.disk_stopped, with_next, limits)
+        return disk_stops(me.disk_stopped, with_needed, limits)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
+
+
+def _prefer_non_markers(files: list[Record]) -> list[Record]:
+    """Return the files that are not empty markers, such as `DONE`; all of them if there is nothing else."""
+    non_markers = [record for record in files if not is_marker(record)]
+    return non_markers or files
 
 
 def _series_time(record: Record) -> int:
@@ -297,4 +370,5 @@ def _series_time(record: Record) -> int:
 
 
 def _grown(disk: DiskUse, growth: int) -> DiskUse:
+    """Return a reading with `growth` more bytes in use. Unlike `DiskUse.grown`, it leaves out the inodes."""
     return DiskUse(disk.used + growth, disk.free - growth)
