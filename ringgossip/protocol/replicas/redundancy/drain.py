@@ -1,23 +1,23 @@
 """The drain: copy this node's data to nodes that stay, so that its machine may be destroyed.
 
-A rented machine is about to be returned, and has the only copy of its latest *games* (rows of training data).
+A rented machine is about to be returned, and has the only copy of its latest games (rows of training data).
 Its drain goes as follows:
 
-1. The node advertises that it is *leaving*, so that no other node relies on its copies (`set_leaving`).
+1. The node advertises that it is leaving, so that no other node relies on its copies (`set_leaving`).
 2. It lists the versions to secure: those that it holds now, and those that it publishes during the drain.
-   The drain *covers* these versions, with one `_Item` each (`_cover`; `_is_exempt` has the exceptions).
+   The drain covers these versions, with one `_Item` each (`_cover`; `_is_exempt` has the exceptions).
 3. It asks their other holders for a *pledge*: an answer that the holder has checked its copy, and is not
-   leaving (`_ask`). It relies only on pledged copies and on the *bucket*, the cluster's optional object
-   storage. `holdings/required_copies.py` says how many copies are enough. Nodes that share a disk have the same failure domain
-   (`place`), and are one copy.
-4. If a version has too few holders, the node sends *offers*, which invite peers to download it. Only a
-   *window* of versions is on offer at a time, so that a slow uplink carries the most endangered data first.
+   leaving (`_request_pledges`). It relies only on pledged copies and on the bucket, the cluster's optional
+   object storage. `holdings/required_copies.py` says how many copies are enough. Nodes that share a disk have
+   the same failure domain (`place`), and are one copy.
+4. If a version has too few holders, the node sends offers, which invite peers to download it. Only a window
+   of versions is on offer at a time, so that a slow uplink carries the most endangered data first.
 5. When nothing is left to wait for, or the time is up, it reports the versions that still lack copies.
 
 With `dedupe`, a shared file is unpublished because it equals another author's version, its *original*. The
 drain asks for pledges of that version as if it were ours (`rely_on`). With too few, the file is published.
 
-Every stop of the peer runs a drain too (`is_stop`), by default a *brief* one (`is_brief`): one copy is
+Every stop of the peer runs a drain too (`is_stop`), by default a brief one (`is_brief`): one copy is
 enough, and our own versions are sent first. A stop has only seconds, so it may check just a sample of very
 many versions (`_sample_for_stop`). It has no second try, so it also waits for a receiver that is expected to
 appear (`_awaits_receiver`), and until a node that wants our latest changes has them (`_awaits_consumer`).
@@ -26,7 +26,7 @@ appear (`_awaits_receiver`), and until a node that wants our latest changes has 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from functools import cache
-from itertools import filterfalse, islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from ringgossip._base.passes import rest_after
@@ -72,11 +72,19 @@ _BATCH: Final = 1000  # artifacts counted per input
 _SAMPLE: Final = 32  # versions that a stop checks of each `_Group`
 
 
-class _Question(NamedTuple):
+class _PledgeRequest(NamedTuple):
     """Our last request for one holder's pledge."""
 
     entry: bytes  # names the version to pledge: key hash, sequence and content hash
     overdue_at: float
+
+
+class _RequestBatch(NamedTuple):
+    """What the pledge requests in one message have in common."""
+
+    holder: PeerId
+    is_exact: bool
+    has_records: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -85,15 +93,15 @@ class _Item:
 
     record: Record
     since: float  # when it began to lack copies
-    # Usually a holder's later version can *stand in* for ours. An *exact* item needs copies of this very one.
+    # Usually a holder's later version can stand in for ours. An exact item needs copies of this very one.
     is_exact: bool
     is_own: bool  # This node published it.
     is_original: bool = False  # It stands for an unpublished file, and counts as our own. We cannot send it.
-    copies: int = 0  # the number of failure domains that have confirmed it
-    expected: int = 0  # the same, plus the holders that still have time to answer
+    confirmed_copies: int = 0  # the number of failure domains that have confirmed it
+    expected_copies: int = 0  # the same, plus the holders that still have time to answer
     # The copies that existed before the drain made any; None until its holders are first asked.
     expected_at_first: int | None = None
-    asked: dict[PeerId, _Question] = field(default_factory=dict)
+    asked: dict[PeerId, _PledgeRequest] = field(default_factory=dict)
     answers: dict[PeerId, bool] = field(default_factory=dict)  # holder -> whether it pledged; overdue: False
     # The peers that got an offer in this round -> whether they have declined it.
     tried: dict[PeerId, bool] = field(default_factory=dict)
@@ -103,7 +111,17 @@ class _Item:
     @property
     def awaits_answer(self) -> bool:
         """Whether its holders have yet to be asked, or one of them still has time to answer."""
-        return self.expected_at_first is None or any(peer not in self.answers for peer in self.asked)
+        if self.expected_at_first is None:
+            return True
+        return any(peer not in self.answers for peer in self.asked)
+
+    def pledged_holders(self) -> list[PeerId]:
+        """Return the holders that have granted a pledge."""
+        return [peer for peer, is_granted in self.answers.items() if is_granted]
+
+    def unanswered_holders(self) -> list[PeerId]:
+        """Return the holders that were asked for a pledge, and still have time to answer."""
+        return [peer for peer in self.asked if peer not in self.answers]
 
 
 class _Group(NamedTuple):
@@ -121,10 +139,10 @@ class _Run:
     began: float
     is_brief: bool = True  # whether all requests were for a brief drain
     is_stop: bool = False  # whether any request came from a stop
-    deadlines: dict[int, float] = field(default_factory=dict)  # by *ticket*, the id of a caller's request
+    deadlines: dict[int, float] = field(default_factory=dict)  # by ticket, the id of a caller's request
     awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
     items: dict[bytes, list[_Item]] = field(default_factory=dict)  # by key hash
-    recount: Deadlines = field(default_factory=Deadlines)  # ("", key hash) -> when to `_count` its items
+    recount: Deadlines = field(default_factory=Deadlines)  # see `schedule_recount`
     sampled: list[_Group] = field(default_factory=list)
     originals: dict[Record, bool | None] = field(default_factory=dict)  # see `is_confirmed`
     # Each of these four is a subset of the one before, except that `_awaits_consumer` makes an item with
@@ -136,10 +154,22 @@ class _Run:
     sole_copy_waits: bool = False  # whether a version with no other copy did not fit into the window
     relied_on: dict[PeerId, None] = field(default_factory=dict)  # the members whose pledges we have counted
     copied: set[Record] = field(default_factory=set)  # the versions that gained a copy, for the report
-    # Grouped by what one message has in common: the holder, `exact`, and whether it carries records.
-    questions: dict[tuple[PeerId, bool, bool], list[StandIn]] = field(default_factory=dict)
+    queued_requests: dict[_RequestBatch, list[StandIn]] = field(default_factory=dict)
     tick_at: float = -NEVER
     wake_at: float = NEVER
+
+    def schedule_recount(self, key_hash: bytes, at: float) -> None:
+        """Set when the copies of an artifact's items are counted next."""
+        self.recount.set(("", key_hash), at)  # There is only one sort of timer, so it needs no name.
+
+    def pop_due_recount(self, now: float) -> bytes | None:
+        """Remove and return the key hash of an artifact whose count is due; None if there is none."""
+        timer = self.recount.pop_due(now)
+        if timer is None:
+            return None
+        _, key_hash = timer
+        assert isinstance(key_hash, bytes)
+        return key_hash
 
 
 class Drain:
@@ -164,11 +194,9 @@ class Drain:
         self._repair = repair
         self._unsent = unsent
         self._is_uploading = is_uploading  # to the bucket; a drain waits for that too
-        self._handover = ZoneHandover(
-            context
-        )  # passes on our copy if it is the last outside its author's zone
+        self._zone_handover = ZoneHandover(context)
         self._run: _Run | None = None
-        self._stays_at = NEVER  # when this node is no longer leaving
+        self._leaving_until = NEVER
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -181,47 +209,57 @@ class Drain:
         the drain open. After publishing, it calls again with the same `ticket` and `awaits_more=False`.
         """
         self._placement.draining = True
-        run = self._run = self._run or _Run(now)
-        if ticket not in run.deadlines:
-            run.is_brief &= is_brief
-            run.is_stop |= is_stop
-            held = sorted(self._context.inventory.versions(), key=lambda one: not self._is_own(one))
-            if is_stop and rest_after(len(held)):  # `rest_after` is 0 unless there are very many.
-                held = self._sample_for_stop(run, held)
-            for key in dict.fromkeys(record.key for record in held):
-                self._cover(run, key, now)
+        if self._run is None:
+            self._run = _Run(began=now)
+        run = self._run
+        is_new_request = ticket not in run.deadlines
+        if is_new_request:
+            if not is_brief:
+                run.is_brief = False
+            if is_stop:
+                run.is_stop = True
+            self._cover_holdings(run, now, is_stop=is_stop)
         run.deadlines[ticket] = now + seconds
         run.awaits_more[ticket] = awaits_more
         run.tick_at = now
         if not run.is_brief:
-            self._handover.begin()
+            self._zone_handover.begin()
         return self.wake(now)
 
     def published(self, key: ArtifactKey, now: float) -> None:
         """Cover a new version of ours."""
-        if self._run is not None:
-            self._cover(self._run, key, now)
-            if self._run.is_brief:  # It must not wait behind the copies that we hold for others.
-                self._run.window = {item: None for item in self._run.window if item.is_own}
+        run = self._run
+        if run is None:
+            return
+        self._cover(run, key, now)
+        if run.is_brief:  # The new version must not wait behind the copies that we hold for others.
+            run.window = {item: None for item in run.window if item.is_own}
 
     def rely_on(self, originals: Iterable[Record], now: float) -> None:
         """Request pledges for other authors' versions that equal unpublished files of ours."""
-        if (run := self._run) is None:
+        run = self._run
+        if run is None:
             return
-        for record in filterfalse(run.originals.__contains__, originals):
-            item = _Item(record, now, self._placement.is_irreplaceable(record), is_own=True, is_original=True)
+        for record in originals:
+            if record in run.originals:
+                continue
+            is_exact = self._placement.is_irreplaceable(record)
+            item = _Item(record, since=now, is_exact=is_exact, is_own=True, is_original=True)
             run.items.setdefault(record.key.hash, []).append(item)
-            run.originals[record] = run.pending[item] = None
+            run.originals[record] = None  # undecided
+            run.pending[item] = None
             self.changed(record.key.hash, now)
 
     def is_confirmed(self, original: Record) -> bool | None:
         """Return whether a version given to `rely_on` has enough copies; None until the drain knows."""
-        return None if self._run is None else self._run.originals.get(original)
+        if self._run is None:
+            return None
+        return self._run.originals.get(original)
 
     def changed(self, key_hash: bytes, now: float) -> None:
         """Count an artifact again, because a peer or the bucket has a new copy."""
         if self._run is not None and key_hash in self._run.items:
-            self._run.recount.set(("", key_hash), now)
+            self._run.schedule_recount(key_hash, now)
             self._run.wake_at = now
 
     def pledged(self, message: Pledged, sender: PeerId, now: float) -> None:
@@ -229,32 +267,51 @@ class Drain:
         if self._run is None:
             return
         for entry in entries_of(message.entries):
-            for item in self._run.items.get(key_hash_of(entry), ()):
-                if sender in item.asked and item.asked[sender].entry == entry:
+            key_hash = key_hash_of(entry)
+            for item in self._run.items.get(key_hash, ()):
+                request = item.asked.get(sender)
+                if request is not None and request.entry == entry:
                     item.answers[sender] = message.granted
-                    self.changed(key_hash_of(entry), now)
+                    self.changed(key_hash, now)
 
     def offer_answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> Out:
-        """Handle the answer to an offer. After a peer's first refusal, the next peer gets one at once.
+        """Handle the answer to our offer of the version that `entry` names.
 
         An empty `code` accepts, "present" says that the peer has the data already, and any other declines.
         """
-        run, out = self._run, Out()
+        run = self._run
         if run is None or not code:
-            return out
-        for item in (one for one in run.items.get(key_hash_of(entry), ()) if entry_of(one.record) == entry):
-            if code != "present":
-                self._handover.refused(item.record.key, peer)
-                if code in ("disk", "quota"):
-                    item.without_room[peer] = None
-                is_first_refusal = item.tried.get(peer) is False
-                if is_first_refusal and item in run.window:
-                    item.tried[peer] = True
-                    out += self._offer(item)
-            elif peer in item.tried and peer not in item.asked and self._is_earlier(item):
-                item.answers[peer] = True  # It has the data in other versions, and is not leaving.
-                self.changed(key_hash_of(entry), now)
+            return []
+        out: Out = []
+        for item in run.items.get(key_hash_of(entry), ()):
+            if entry_of(item.record) != entry:
+                continue
+            if code == "present":
+                self._on_data_present(item, peer, now)
+            else:
+                out += self._on_offer_declined(run, item, peer, code)
         return out
+
+    def _on_data_present(self, item: _Item, peer: PeerId, now: float) -> None:
+        """Count the answer "present" to an `EarlierOffer` as a pledge.
+
+        The peer has the data in other versions, and would have declined if it were leaving.
+        """
+        got_only_an_offer = peer in item.tried and peer not in item.asked
+        if got_only_an_offer and self._is_earlier(item):
+            item.answers[peer] = True
+            self.changed(item.record.key.hash, now)
+
+    def _on_offer_declined(self, run: _Run, item: _Item, peer: PeerId, code: str) -> Out:
+        """Note a refusal. After a peer's first one in this round, the next peer gets an offer at once."""
+        self._zone_handover.on_offer_declined(item.record.key, peer)
+        if code in ("disk", "quota"):
+            item.without_room[peer] = None
+        is_first_refusal = peer in item.tried and not item.tried[peer]
+        if is_first_refusal and item in run.window:
+            item.tried[peer] = True
+            return self._offer(item)
+        return []
 
     def set_leaving(self, is_leaving: bool, now: float, *, will_return: bool = False) -> Out:
         """Set whether this node is leaving, and advertise it.
@@ -264,18 +321,39 @@ class Drain:
 
         With `will_return`, as for a reboot, the other nodes wait a while before they replace our copies.
         """
-        rules, before = self._rules, self._rules.facts()
-        rules.is_leaving, self._stays_at = is_leaving, NEVER
-        rules.is_drained = is_leaving and (rules.is_drained or not will_return)
-        return [] if rules.facts() == before else self._context.membership.change_facts(rules.facts(), now)
+        rules = self._rules
+        old_metadata = rules.facts()
+        rules.is_leaving = is_leaving
+        self._leaving_until = NEVER
+        if not is_leaving:
+            rules.is_drained = False
+        elif not will_return:
+            rules.is_drained = True  # A later stop with `will_return` does not undo this.
+        if rules.facts() == old_metadata:
+            return []
+        return self._context.membership.change_facts(rules.facts(), now)
 
     def problems(self, now: float) -> list[Problem]:
         """Return a note while this node is leaving."""
-        left = min(self._stays_at - now, self._settings.leaving)
-        text = f"this node is leaving: after a drain, no node relies on its copies for {left / 60:.0f} min"
-        return [problem("leaving", text, "restart the peer if it stays")] if self._rules.is_leaving else []
+        if not self._rules.is_leaving:
+            return []
+        minutes = min(self._leaving_until - now, self._settings.leaving) / 60
+        text = f"this node is leaving: after a drain, no node relies on its copies for {minutes:.0f} min"
+        return [problem("leaving", text, "restart the peer if it stays")]
 
     # --- what is covered --------------------------------------------------------------------------
+
+    def _cover_holdings(self, run: _Run, now: float, *, is_stop: bool) -> None:
+        """Cover the versions that we hold, our own first. A stop covers only a sample of very many."""
+        to_cover = self._own_first(self._context.inventory.versions())
+        holds_very_many = rest_after(len(to_cover)) > 0
+        if is_stop and holds_very_many:
+            to_cover = self._sample_for_stop(run, to_cover)
+        for key in dict.fromkeys(record.key for record in to_cover):
+            self._cover(run, key, now)
+
+    def _own_first(self, records: Iterable[Record]) -> list[Record]:
+        return sorted(records, key=lambda record: not self._is_own(record))
 
     def _sample_for_stop(self, run: _Run, held: list[Record]) -> list[Record]:
         """Return the versions that a stop covers, our latest first.
@@ -285,41 +363,56 @@ class Drain:
         are connected and not leaving, only `_SAMPLE` of its versions are returned. `run.sampled` keeps the
         rest, for `_cover_unconfirmed`.
         """
-        covered = []
+        covered: list[Record] = []
         run.sampled = []
-        for holders, records in self._by_copies(run, held):
-            latest_first = reversed(records)
-            if self._would_suffice(run, records[0], holders):
-                sample = list(islice(filterfalse(self._is_exempt, latest_first), _SAMPLE))
-                covered += sample
-                if rest := list(latest_first):
-                    run.sampled.append(_Group(holders, sample, rest))
-            else:
-                covered += latest_first
-        return sorted(covered, key=lambda record: not self._is_own(record))
+        for holders, records in self._group_by_copies(run, held):
+            if not self._would_suffice(run, records[0], holders):
+                covered += reversed(records)
+                continue
+            group = self._draw_sample(holders, records)
+            covered += group.sample
+            if group.rest:
+                run.sampled.append(group)
+        return self._own_first(covered)
 
-    def _by_copies(self, run: _Run, held: list[Record]) -> list[tuple[tuple[PeerId, ...], list[Record]]]:
+    def _draw_sample(self, holders: tuple[PeerId, ...], records: list[Record]) -> _Group:
+        """Split versions into the latest `_SAMPLE` that are not exempt, and all that are older than those."""
+        latest_first = reversed(records)
+        not_exempt = (record for record in latest_first if not self._is_exempt(record))
+        sample = list(islice(not_exempt, _SAMPLE))
+        rest = list(latest_first)  # what the sample has left of this iterator
+        return _Group(holders, sample, rest)
+
+    def _group_by_copies(
+        self, run: _Run, held: list[Record]
+    ) -> list[tuple[tuple[PeerId, ...], list[Record]]]:
         """Group versions that have the same holders and need the same copies; return (holders, versions)."""
-        context, placement = self._context, self._placement
-        staying = cache(placement.staying)
+        staying = cache(self._placement.staying)
         groups: dict[tuple[tuple[PeerId, ...], Hashable], list[Record]] = {}
         for record in held:
-            holders = tuple(context.replica_map.holders(record))
-            # A trainer may want some of our games, and hold the others only as a backup.
-            roles = () if run.is_brief else tuple(placement.on_nodes(record, staying(holders)))
-            is_newest = context.catalog.get(record.key) == record
-            traits = record.kind, self._is_own(record), is_newest, roles, self._in_bucket(record)
+            holders = tuple(self._context.replica_map.holders(record))
+            roles: tuple[Copy, ...] = ()
+            if not run.is_brief:
+                # A trainer may want some of our games, and hold the others only as a backup.
+                roles = tuple(self._placement.on_nodes(record, staying(holders)))
+            is_newest = self._context.catalog.get(record.key) == record
+            traits = (record.kind, self._is_own(record), is_newest, roles, self._bucket_evidence(record))
             groups.setdefault((holders, traits), []).append(record)
         return [(holders, records) for (holders, _), records in reversed(groups.items())]
 
-    def _in_bucket(self, record: Record) -> Holder:
+    def _bucket_evidence(self, record: Record) -> Holder:
+        """Return what we know about the bucket's copy of this very version."""
         return self._placement.bucket.evidence(record, is_exact=True)
+
+    def _linked_and_staying(self, peers: Iterable[PeerId]) -> list[Candidate]:
+        """Return those of these peers that have a link to us, are not leaving, and are on another disk."""
+        return self._placement.staying(filter(self._context.dialing.linked, peers))
 
     def _would_suffice(self, run: _Run, record: Record, holders: Iterable[PeerId]) -> bool:
         """Return whether a version needs no other copies than the bucket's and those of these members."""
-        staying = self._placement.staying(filter(self._context.dialing.linked, holders))
-        copies = [*self._placement.on_nodes(record, staying), Copy(BUCKET, self._in_bucket(record))]
-        target = max(1, min(self._wanted(record), self._placement.max_copies(record.kind)))
+        copies = self._placement.on_nodes(record, self._linked_and_staying(holders))
+        copies.append(Copy(BUCKET, self._bucket_evidence(record)))
+        target = max(1, min(self._target_copies(record), self._placement.max_copies(record.kind)))
         return are_enough(_purpose(run, is_own=self._is_own(record)), copies, target=target)
 
     def _cover_unconfirmed(self, run: _Run, now: float) -> None:
@@ -328,36 +421,46 @@ class Drain:
         The trainer has announced 200,000 files, but has just died or is stopping too. The drain copies the
         sample to another node. That does nothing for the other files, so each now needs its own item.
         """
-        has_time = now < min(run.deadlines.values())
-        groups, run.sampled = run.sampled, []
+        groups = run.sampled
+        run.sampled = []
         for group in groups:
-            items = [
-                item for record in group.sample for item in run.items[record.key.hash] if not item.is_original
-            ]
-            may_yet_confirm = has_time and any(item in run.pending and item.awaits_answer for item in items)
-            confirming = (peer for peer in group.holders if _has_confirmed(peer, items))
-            if may_yet_confirm or self._would_suffice(run, group.rest[0], confirming):
+            if self._can_rely_on_sample(run, group, now):
                 run.sampled.append(group)
             else:
                 for record in group.rest:
                     self._cover(run, record.key, now)
 
+    def _can_rely_on_sample(self, run: _Run, group: _Group, now: float) -> bool:
+        """Return whether enough of a group's holders have confirmed its sample, or may yet do so."""
+        items: list[_Item] = []
+        for record in group.sample:
+            items += [item for item in run.items[record.key.hash] if not item.is_original]
+        has_time = now < min(run.deadlines.values())
+        if has_time and any(item in run.pending and item.awaits_answer for item in items):
+            return True
+        confirming = (peer for peer in group.holders if _has_confirmed(peer, items))
+        return self._would_suffice(run, group.rest[0], confirming)
+
     def _cover(self, run: _Run, key: ArtifactKey, now: float) -> None:
         """Replace the items of an artifact by the versions that we hold now."""
-        known = run.items.get(key.hash, ())
-        before = {item.record: item for item in known if not item.is_original}
-        items = run.items[key.hash] = []
+        old_items = run.items.get(key.hash, [])
+        originals = [item for item in old_items if item.is_original]
+        unmatched = {item.record: item for item in old_items if not item.is_original}
+        items = []
         for record, claims in self._context.versions.claims(key).items():
             is_exact = self._is_kept_exactly(record, claims)
-            if is_exact or claims & (Claim.NEWEST | Claim.ONLY_ONE_LEFT):
-                item = before.pop(record, None) or _Item(
-                    record, self._repair.short_since(key, now), is_exact, self._is_own(record)
-                )
-                items.append(item)
-                run.short[item] = run.pending[item] = None
-        items += (item for item in known if item.is_original)
-        for item in before.values():
-            self._settle(run, item)
+            if not is_exact and not claims & (Claim.NEWEST | Claim.ONLY_ONE_LEFT):
+                continue
+            item = unmatched.pop(record, None)
+            if item is None:
+                since = self._repair.short_since(key, now)
+                item = _Item(record, since, is_exact, is_own=self._is_own(record))
+            items.append(item)
+            run.short[item] = None
+            run.pending[item] = None
+        run.items[key.hash] = items + originals
+        for obsolete in unmatched.values():
+            self._clear_open_work(run, obsolete)
         self.changed(key.hash, now)
 
     def _is_kept_exactly(self, record: Record, claims: Claim) -> bool:
@@ -365,9 +468,9 @@ class Drain:
 
         `claims` are our reasons to keep it. These versions qualify:
 
-        - A *predecessor*: later versions may lack some of its data, such as deleted rows.
-        - A model's *history*: the last N versions, which its author asks to keep with `versions: N`.
-        - A file of the *last whole save*. A trainer overwrites `model` and `optimizer`, and vanishes when
+        - A predecessor: later versions may lack some of its data, such as deleted rows.
+        - One of a model's last N versions, which its author asks to keep with `versions: N`.
+        - A file of the last whole save. A trainer overwrites `model` and `optimizer`, and vanishes when
           only `model` was sent. Only the previous `model` fits the surviving `optimizer`.
         """
         if Claim.PREDECESSOR in claims:
@@ -375,12 +478,12 @@ class Drain:
         if KINDS[record.kind].live:
             return False  # The file grows, so the next version has all its data.
         # When `keep:` evicts the newest version, older ones lose `LAST_VERSIONS`. One that is still here
-        # because a program has just requested it (a lease) may have been part of that history.
+        # because a program has just requested it (a lease) may have been among those last N.
         is_orphan = Claim.LEASED in claims and self._context.versions.visible(record.key) is None
         is_last_whole = Claim.UNDO in claims and self._placement.is_of_last_whole_save(record)
         return is_orphan or Claim.LAST_VERSIONS in claims or is_last_whole
 
-    def _settle(self, run: _Run, item: _Item) -> None:
+    def _clear_open_work(self, run: _Run, item: _Item) -> None:
         """Remove an item from all lists of open work. `_count` puts it back where it still belongs."""
         for table in (run.short, run.pending, run.to_offer, run.window):
             table.pop(item, None)
@@ -389,7 +492,7 @@ class Drain:
     def _is_exempt(self, record: Record) -> bool:
         """Return whether the drain may leave a version behind: it has ended, or needs no copies.
 
-        A version has *ended* once it has expired, was withdrawn, or its author was retired. Another node's
+        A version has ended once it has expired, was withdrawn, or its author was retired. Another node's
         ended version is not exempt if the user has pinned it here.
         """
         newest = self._context.catalog.get(record.key)
@@ -397,11 +500,12 @@ class Drain:
             return True
         if self._context.endings.ended(record) or self._context.endings.is_outlived(record):
             return self._is_own(record) or not self._context.flags.is_pinned(record.key)
-        if record != newest and record.sequence == newest.sequence and not is_replicated_when_old(record):
+        has_sequence_conflict = record != newest and record.sequence == newest.sequence
+        if has_sequence_conflict and not is_replicated_when_old(record):
             return True  # Its author has signed another version with this sequence.
         if record.sequence <= self._older_versions.ended_at(newest):
             return True  # Its name ended, and was published again.
-        return not self._wanted(record)
+        return self._target_copies(record) == 0
 
     def _is_covered(self, item: _Item) -> bool:
         """Return whether the drain still has to secure an item.
@@ -415,8 +519,8 @@ class Drain:
             has_later = self._placement.held_sequence(record.key) > record.sequence
             if item.is_exact or not has_later:
                 return False
-        is_history = item.is_exact and not is_replicated_when_old(record)
-        is_outnumbered = is_history and self._older_versions.is_outnumbered(record)
+        is_old_model = item.is_exact and not is_replicated_when_old(record)
+        is_outnumbered = is_old_model and self._older_versions.is_outnumbered(record)
         if is_outnumbered and not self._placement.is_of_last_whole_save(record):
             return False
         return not self._is_exempt(record)
@@ -447,99 +551,112 @@ class Drain:
         does not report them as lacking copies: the data that they name has items of its own.
         """
         claims = self._context.versions.claims_on(item.record)
-        if (
-            Claim.LAST_VERSIONS not in claims
-            or Claim.PREDECESSOR in claims
-            or is_replicated_when_old(item.record)
-        ):
+        is_only_among_last_versions = Claim.LAST_VERSIONS in claims and Claim.PREDECESSOR not in claims
+        if not is_only_among_last_versions or is_replicated_when_old(item.record):
             return False
-        newest = self._context.catalog.get(item.record.key) or item.record
-        return any(
-            target_of(record) or save_of(record) or is_saved_pointer(record)
-            for record in (item.record, newest)
-        )
+        newest = self._context.catalog.get(item.record.key)
+        if _names_other_files(item.record):
+            return True
+        return newest is not None and _names_other_files(newest)
 
     # --- counting ---------------------------------------------------------------------------------
 
-    def _wanted(self, record: Record) -> int:
-        """Return a version's target number of copies. A predecessor needs one even under `copies: 0`."""
-        pushed = self._rules.plan(record.kind).copies if self._is_own(record) else 0
-        is_kept = self._context.versions.is_predecessor(record)
-        return max(1 if is_kept else 0, self._rules.settings.copies_of(record.kind), pushed)
+    def _target_copies(self, record: Record) -> int:
+        """Return a version's target number of copies."""
+        target = self._rules.settings.copies_of(record.kind)
+        if self._is_own(record):
+            urgent = self._rules.plan(record.kind).copies
+            target = max(target, urgent)
+        if self._context.versions.is_predecessor(record):
+            target = max(target, 1)  # even under `copies: 0`
+        return target
 
     def _are_enough(self, run: _Run, item: _Item, copies: list[Copy]) -> bool:
-        """Return whether these copies secure an item, by the row of `copies.NEEDS` for this kind of drain."""
-        # The author of a superseded model has often replaced its file too, and cannot take it back.
-        target = 1 if not item.is_own and self._is_superseded(item.record) else self._wanted(item.record)
+        """Return whether these copies secure an item, by this drain's row of `required_copies.NEEDS`."""
+        if not item.is_own and self._is_superseded(item.record):
+            target = 1  # Its author has often replaced its file too, and cannot take it back.
+        else:
+            target = self._target_copies(item.record)
         return are_enough(_purpose(run, is_own=item.is_own), copies, target=target)
 
     def _is_superseded(self, record: Record) -> bool:
         """Return whether we also hold another author's newer file of this name, which replaces this one.
 
         Trainer B takes over from A, and publishes its own `best.pth`. A's file is then superseded, unless we
-        are A, or it is pinned or *offloaded* (A deleted it, and relies on the cluster to keep it).
+        are A, or it is pinned or offloaded (A deleted it, and relies on the cluster to keep it).
         """
         context = self._context
         is_kept = record.life.offloaded or record.life.pinned or context.flags.is_pinned(record.key)
-        if is_kept or self._is_own(record) or not context.catalog.newer_author(record):
+        if is_kept or self._is_own(record):
+            return False
+        if not context.catalog.newer_author(record):
             return False
         latest = context.catalog.latest(record.kind, record.name)
         return latest is not None and context.inventory.holds(latest)
 
-    def _domains(self, run: _Run, item: _Item, copies: list[Copy]) -> set[Hashable]:
+    def _useful_domains(self, run: _Run, item: _Item, copies: list[Copy]) -> set[Hashable]:
+        """Return the failure domains of those of these copies that count for an item."""
         return useful_domains(_purpose(run, is_own=item.is_own), copies)
 
     def _count(self, run: _Run, item: _Item, now: float) -> None:
-        """Count the copies of a version, and decide whether it needs questions or offers.
-
-        A copy is *confirmed* if it is pledged or in the bucket. The *expected* copies add the holders that
-        still have time to answer. The *possible* ones add every node, or the bucket, that could get a copy.
-
-        With too few confirmed copies, the item is put into `run.short`, for the report. If more are possible,
-        it is also `pending`, so the drain waits. If they need new holders, it is also in `to_offer`.
-        """
+        """Count the copies of a version, and enter it into the lists of open work where it belongs."""
         was_in_window = item in run.window
-        self._settle(run, item)
+        self._clear_open_work(run, item)
         self._update_exactness(item)
         if not self._is_covered(item):
             return
         confirmed = self._recount_confirmed(run, item)
-        if self._are_enough(run, item, confirmed):
-            if self._awaits_consumer(run, item, now):
-                run.pending[item] = None
-                run.recount.set(("", item.record.key.hash), now + _TICK)
-            return
+        if not self._are_enough(run, item, confirmed):
+            self._seek_more_copies(run, item, confirmed, now)
+            if was_in_window and item in run.to_offer:
+                run.window[item] = None
+        elif self._awaits_consumer(run, item, now):
+            run.pending[item] = None
+            run.schedule_recount(item.record.key.hash, now + _TICK)
 
+    def _seek_more_copies(self, run: _Run, item: _Item, confirmed: list[Copy], now: float) -> None:
+        """Request pledges for a version with too few copies, and decide whether it needs offers too.
+
+        The `confirmed` copies are pledged or in the bucket. The `expected` ones add the holders that still
+        have time to answer. The `possible` ones add every node, or the bucket, that could get a copy.
+
+        The item is put into `run.short`, for the report. If more copies are possible, it is also `pending`,
+        so the drain waits. If they need new holders, it is also in `to_offer`.
+        """
         stand_ins = self._stand_ins(item)
-        expected = self._ask(run, item, stand_ins, confirmed, now)
-        possible = self._domains(run, item, expected)
-        item.expected = len(possible)
-        if item.expected_at_first is None:
-            # A copy in the bucket that has yet to be verified must not be reported as made by this drain.
-            is_unaudited = BUCKET not in possible and self._placement.bucket.serves(item.record)
-            item.expected_at_first = item.expected + is_unaudited
-        if not self._are_enough(run, item, expected):
+        expected = self._request_pledges(run, item, stand_ins, confirmed, now)
+        expected_domains = self._useful_domains(run, item, expected)
+        self._note_expected(item, expected_domains)
+        if self._are_enough(run, item, expected):
+            possible = expected_domains  # No new holder is needed.
+        else:
             self._placement.unsecured[item.record] = item.is_exact  # `bucket/audit.py` verifies these.
-            possible |= self._possible(item, stand_ins)
-        full_disks = {
-            member.place
-            for member in self._placement.staying(item.without_room)
-            if member.peer not in stand_ins
-        }
-        has_all_possible = item.copies >= len(possible - full_disks)
+            possible = expected_domains | self._possible_domains(item, stand_ins)
+
+        without_room = self._placement.staying(item.without_room)
+        full_disks = {member.place for member in without_room if member.peer not in stand_ins}
+        has_all_possible = item.confirmed_copies >= len(possible - full_disks)
         if has_all_possible and self._suffice_in_small_cluster(item, confirmed):
             return
         if run.is_brief and not item.is_own:
             possible -= full_disks  # A restart does not wait for others to make room.
 
         run.short[item] = None
-        if item.copies < len(possible) or self._awaits_receiver(run, item, possible):
+        if item.confirmed_copies < len(possible) or self._awaits_receiver(run, item, possible):
             run.pending[item] = None
-        if item.expected < len(possible):
+        if item.expected_copies < len(possible):
             run.to_offer[item] = None
-            if was_in_window:
-                run.window[item] = None
-        run.recount.set(("", item.record.key.hash), now + self._settings.drain_patience)
+        run.schedule_recount(item.record.key.hash, now + self._settings.drain_patience)
+
+    def _note_expected(self, item: _Item, domains: set[Hashable]) -> None:
+        """Store an item's number of expected copies. The first such number is the report's baseline."""
+        item.expected_copies = len(domains)
+        if item.expected_at_first is not None:
+            return
+        item.expected_at_first = len(domains)
+        if BUCKET not in domains and self._placement.bucket.serves(item.record):
+            # A copy in the bucket that has yet to be verified must not be reported as made by this drain.
+            item.expected_at_first += 1
 
     def _count_original(self, run: _Run, item: _Item, now: float) -> None:
         """Count the copies of an original, and decide `is_confirmed` once no further answer is expected.
@@ -547,33 +664,43 @@ class Drain:
         If a holder departs after that, it is too late to publish the file, so the drain reports the version.
         """
         record = item.record
-        if run.originals[record] is False:
-            return
+        verdict = run.originals[record]
+        if verdict is False:
+            return  # Our own file is published instead.
         run.short.pop(item, None)
         run.pending.pop(item, None)
-        confirmed, stand_ins = self._recount_confirmed(run, item), self._stand_ins(item)
-        if self._are_enough(run, item, confirmed) or (
-            self._suffice_in_small_cluster(item, confirmed)
-            and item.copies >= len(self._possible(item, stand_ins))
-        ):
+        confirmed = self._recount_confirmed(run, item)
+        stand_ins = self._stand_ins(item)
+        if self._is_original_secure(run, item, confirmed, stand_ins):
             run.originals[record] = True
             return
 
-        awaits_pledge = len(self._ask(run, item, stand_ins, confirmed, now)) > len(confirmed)
+        expected = self._request_pledges(run, item, stand_ins, confirmed, now)
+        awaits_pledge = len(expected) > len(confirmed)
         # Half of the time must remain for publishing the file, in case the bucket does not answer.
-        has_time = now < (item.since + max(run.deadlines.values())) / 2
-        awaits_audit = has_time and Copy(BUCKET, Holder.BUCKET_READABLE) in confirmed
+        halfway = (item.since + max(run.deadlines.values())) / 2
+        awaits_audit = now < halfway and Copy(BUCKET, Holder.BUCKET_READABLE) in confirmed
         if awaits_audit:
             self._placement.unsecured.setdefault(record, item.is_exact)
         if awaits_pledge or awaits_audit:
             run.pending[item] = None
-        elif run.originals[record] is None:
+        elif verdict is None:
             run.originals[record] = False
             item.answers.clear()
             item.asked.clear()
             return
         run.short[item] = None
-        run.recount.set(("", record.key.hash), now + self._settings.drain_patience)
+        run.schedule_recount(record.key.hash, now + self._settings.drain_patience)
+
+    def _is_original_secure(
+        self, run: _Run, item: _Item, confirmed: list[Copy], holders: Iterable[PeerId]
+    ) -> bool:
+        """Return whether an original has enough copies, or all that a small cluster can hold."""
+        if self._are_enough(run, item, confirmed):
+            return True
+        if not self._suffice_in_small_cluster(item, confirmed):
+            return False
+        return item.confirmed_copies >= len(self._possible_domains(item, holders))
 
     def _suffice_in_small_cluster(self, item: _Item, confirmed: list[Copy]) -> bool:
         """Return whether these copies will do in a cluster that cannot hold more.
@@ -591,29 +718,32 @@ class Drain:
         stop. But the trainer is linked and lacks them, so we wait for it, if the version is at most `_RECENT`
         seconds old.
         """
-        record, placement = item.record, self._placement
-        if not run.is_brief or not item.is_own or item.is_exact:
+        record = item.record
+        placement = self._placement
+        if not run.is_brief:
+            return False
+        if not item.is_own or item.is_exact:
             return False
         age = self._context.clock.wall(now) - record.life.published_at / 1000
         if age > _RECENT:
             return False
-        announced = placement.with_bucket(record, placement.staying(placement.confirmed(record)))
-        if any(copy.holder & (Holder.CONSUMER | READABLE_BUCKET) for copy in announced):
+        holders = placement.staying(placement.confirmed(record))
+        announced_copies = placement.with_bucket(record, holders)
+        if any(copy.holder & (Holder.CONSUMER | READABLE_BUCKET) for copy in announced_copies):
             return False
-        linked = filter(self._context.dialing.linked, self._rules.pullers(record))
-        return any(
-            copy.holder is Holder.CONSUMER for copy in placement.on_nodes(record, placement.staying(linked))
-        )
+        downloaders = self._linked_and_staying(self._rules.pullers(record))
+        future_copies = placement.on_nodes(record, downloaders)
+        return any(copy.holder is Holder.CONSUMER for copy in future_copies)
 
     def _recount_confirmed(self, run: _Run, item: _Item) -> list[Copy]:
         """Return the pledged copies and the bucket's, and note them in the item and the run."""
         record = item.record
-        holders = self._placement.staying(peer for peer, is_granted in item.answers.items() if is_granted)
+        holders = self._placement.staying(item.pledged_holders())
         run.relied_on |= {holder.peer: None for holder in holders}
         copies = self._placement.on_nodes(record, holders, as_ours=item.is_original)
         copies.append(Copy(BUCKET, self._placement.bucket.evidence(record, is_exact=item.is_exact)))
-        item.copies = len(self._domains(run, item, copies))
-        if item.expected_at_first is not None and item.copies > item.expected_at_first:
+        item.confirmed_copies = len(self._useful_domains(run, item, copies))
+        if item.expected_at_first is not None and item.confirmed_copies > item.expected_at_first:
             run.copied.add(record)
         return copies
 
@@ -621,19 +751,17 @@ class Drain:
         """Return the members to ask for a pledge, each with the version that it should pledge."""
         record = item.record
         stand_ins = self._placement.stand_ins(record, item.is_exact)
-        origin = self._context.membership.peer_named(record.origin)
-        if origin is not None and not item.is_exact and origin not in item.answers:
+        author = self._context.membership.peer_named(record.origin)
+        if author is not None and not item.is_exact and author not in item.answers:
             # We may not have heard yet what the author holds.
-            has_games = KINDS[record.kind].has_games
-            stand_ins.setdefault(
-                origin, StandIn(entry_of(record), has_games, (record.packed,) if has_games else ())
-            )
-        author = self._placement.last_resort(record)  # The author may have taken an offloaded version back.
-        if author is not None and self._context.replica_map.has_copy(author.peer, record):
-            stand_ins.setdefault(author.peer, StandIn(entry_of(record), is_exact=True))
+            stand_ins.setdefault(author, _stand_in_at_author(record))
+        offloader = self._placement.last_resort(record)
+        if offloader is not None and self._context.replica_map.has_copy(offloader.peer, record):
+            # The author has taken an offloaded version back.
+            stand_ins.setdefault(offloader.peer, StandIn(entry_of(record), is_exact=True))
         return stand_ins
 
-    def _possible(self, item: _Item, holders: Iterable[PeerId]) -> set[Hashable]:
+    def _possible_domains(self, item: _Item, holders: Iterable[PeerId]) -> set[Hashable]:
         """Return the failure domains that have a version or could get it."""
         if self._context.endings.ended(item.record):
             return set()  # Only our pin keeps it, and no node would take it.
@@ -655,16 +783,18 @@ class Drain:
         is_stranded = run.is_stop and not possible and item.record.key in self._unsent
         return is_stranded and self._unsent.expects_receiver(item.record.kind)
 
-    def _ask(
+    def _request_pledges(
         self, run: _Run, item: _Item, stand_ins: dict[PeerId, StandIn], confirmed: list[Copy], now: float
     ) -> list[Copy]:
-        """Queue questions to as many holders as needed, or to all once one has refused or timed out.
+        """Queue pledge requests to as many holders as needed, or to all once one has refused or timed out.
 
         Returns the expected copies: `confirmed`, and those of the holders that still have time to answer. An
-        overdue answer counts as a refusal, and its question is repeated.
+        overdue answer counts as a refusal, and its request is repeated.
         """
         linked = self._context.dialing.linked
-        holders = self._placement.staying(peer for peer in stand_ins if not item.answers.get(peer))
+        not_pledged = (peer for peer in stand_ins if not item.answers.get(peer))
+        holders = self._placement.staying(not_pledged)
+        # Prefer the holders that were asked already, then linked ones, then those that are not ephemeral.
         holders.sort(
             key=lambda holder: (holder.peer not in item.asked, not linked(holder.peer), holder.ephemeral)
         )
@@ -675,43 +805,55 @@ class Drain:
                 none_refused = all(item.answers.values())
                 if none_refused and self._are_enough(run, item, expected):
                     continue
-                self._put_question(run, item, peer, stand_ins[peer], now)
+                self._queue_pledge_request(run, item, peer, stand_ins[peer], now)
             elif now >= item.asked[peer].overdue_at:
                 item.answers[peer] = False
-                self._put_question(run, item, peer, stand_ins[peer], now)
+                self._queue_pledge_request(run, item, peer, stand_ins[peer], now)
             if peer not in item.answers:
                 expected += self._placement.on_nodes(item.record, [holder])
         return expected
 
-    def _put_question(self, run: _Run, item: _Item, peer: PeerId, stand_in: StandIn, now: float) -> None:
-        item.asked[peer] = _Question(stand_in.entry, now + self._settings.drain_patience)
-        run.questions.setdefault((peer, stand_in.is_exact, bool(stand_in.records)), []).append(stand_in)
+    def _queue_pledge_request(
+        self, run: _Run, item: _Item, peer: PeerId, stand_in: StandIn, now: float
+    ) -> None:
+        item.asked[peer] = _PledgeRequest(stand_in.entry, now + self._settings.drain_patience)
+        batch = _RequestBatch(peer, stand_in.is_exact, has_records=bool(stand_in.records))
+        run.queued_requests.setdefault(batch, []).append(stand_in)
 
-    def _send_questions(self, run: _Run) -> Out:
-        """Send the queued questions, batched by holder."""
+    def _send_pledge_requests(self, run: _Run) -> Out:
+        """Send the queued pledge requests, batched by holder."""
         out: Out = []
-        for (peer, is_exact, has_records), stand_ins in run.questions.items():
-            per_message = MAX_PLEDGE_RECORDS if has_records else PART
+        for batch, stand_ins in run.queued_requests.items():
+            per_message = MAX_PLEDGE_RECORDS if batch.has_records else PART
             for start in range(0, len(stand_ins), per_message):
                 part = stand_ins[start : start + per_message]
                 entries = b"".join(stand_in.entry for stand_in in part)
-                records = tuple(packed for stand_in in part for packed in stand_in.records)
-                out += self._context.unsent.say(
-                    peer, PledgeWanted(entries, is_exact, binding=False, records=records)
-                )
-        run.questions.clear()
+                records = tuple(chain.from_iterable(stand_in.records for stand_in in part))
+                request = PledgeWanted(entries, batch.is_exact, binding=False, records=records)
+                out += self._context.unsent.say(batch.holder, request)
+        run.queued_requests.clear()
         return out
 
     def _forget_departed(self, run: _Run, now: float) -> None:
-        """Discard the answers of members that have since begun to leave, died, or lost their link."""
-        staying = self._placement.staying(filter(self._context.dialing.linked, run.relied_on))
+        """Discard the pledges of members that have since begun to leave, died, or lost their link."""
+        staying = self._linked_and_staying(run.relied_on)
         if len(staying) == len(run.relied_on):
             return
-        before, run.relied_on = run.relied_on, {one.peer: None for one in staying}
-        for peer in (peer for peer in before if peer not in run.relied_on):
-            for item in (one for items in run.items.values() for one in items if one.answers.get(peer)):
-                item.answers[peer], run.short[item], run.pending[item] = False, None, None
-                self.changed(item.record.key.hash, now)
+        relied_on_before = run.relied_on
+        run.relied_on = {member.peer: None for member in staying}
+        for peer in relied_on_before:
+            if peer not in run.relied_on:
+                self._discard_pledges_of(run, peer, now)
+
+    def _discard_pledges_of(self, run: _Run, peer: PeerId, now: float) -> None:
+        """Turn a member's pledges into refusals, and count those items again."""
+        for key_hash, items in run.items.items():
+            for item in items:
+                if item.answers.get(peer):
+                    item.answers[peer] = False
+                    run.short[item] = None
+                    run.pending[item] = None
+                    self.changed(key_hash, now)
 
     # --- offers -----------------------------------------------------------------------------------
 
@@ -725,92 +867,152 @@ class Drain:
         3. The leaving members, if no running node has a copy. That is better than no other copy at all.
         4. The leaving members that lack the version and can write it to the bucket.
         """
-        record, placement = item.record, self._placement
-        found = placement.receivers(record)
-        staying = [one for one in found if not one.leaving]
-        if not staying and (author := placement.last_resort(record)) is not None:
+        record = item.record
+        placement = self._placement
+        eligible = placement.receivers(record)
+        staying = [member for member in eligible if not member.leaving]
+        if staying:
+            return staying
+        author = placement.last_resort(record)
+        if author is not None:
             return [author]
-        holders = self._context.replica_map.holders(record) if item.is_exact else placement.confirmed(record)
-        if staying or not placement.living(holders):
-            return staying or found
+        if item.is_exact:
+            holders = self._context.replica_map.holders(record)
+        else:
+            holders = placement.confirmed(record)
+        if not placement.living(holders):
+            return eligible
         writers = placement.bucket.key_holders.ranked(record, writes=True)
-        return [one for one in found if one.peer in writers and one.peer not in holders]
+        return [member for member in eligible if member.peer in writers and member.peer not in holders]
 
-    def _offer(self, item: _Item) -> Out:
-        """Offer a version to the next peer that has had no offer in this round; return [] if there is none.
+    def _next_receiver(self, item: _Item) -> PeerId | None:
+        """Return the best peer that has had no offer of a version in this round; None if there is none.
 
         Skips the disks of holders that have pledged the version, or still have time to.
         """
-        record, placement = item.record, self._placement
-        holders = (peer for peer in (*item.asked, *item.answers) if item.answers.get(peer, True))
-        taken = [one.place for one in placement.staying(holders)]
-        pool = [one for one in self._receivers(item) if one.peer not in item.tried and one.place not in taken]
-        if not pool:
+        holders = self._placement.staying(item.pledged_holders() + item.unanswered_holders())
+        disks_with_copy = {holder.place for holder in holders}
+        untried = [
+            member
+            for member in self._receivers(item)
+            if member.peer not in item.tried and member.place not in disks_with_copy
+        ]
+        if not untried:
+            return None
+        return self._placement.in_order_of_offers(item.record, untried)[0]
+
+    def _offer(self, item: _Item) -> Out:
+        """Offer a version to its `_next_receiver`; return [] if there is none."""
+        record = item.record
+        peer = self._next_receiver(item)
+        if peer is None:
             return []
-        peer = placement.in_order_of_offers(record, pool)[0]
-        item.tried[peer] = False
+        item.tried[peer] = False  # It has not declined yet.
         if not self._is_earlier(item):
-            return placement.offer_to(peer, record, insist=True, priority="critical")
-        # A peer keeps an old version of a model only if it also holds the newest, so offer that first.
-        newest = None if is_replicated_when_old(record) else self._context.catalog.get(record.key)
-        out = [] if newest is None else placement.offer_to(peer, newest, insist=True)
-        return out + self._context.unsent.say(peer, EarlierOffer(record.packed, needed=True))
+            return self._placement.offer_to(peer, record, insist=True, priority="critical")
+        out: Out = []
+        if not is_replicated_when_old(record):
+            # A peer keeps an old version of a model only if it also holds the newest, so offer that first.
+            newest = self._context.catalog.get(record.key)
+            if newest is not None:
+                out += self._placement.offer_to(peer, newest, insist=True)
+        out += self._context.unsent.say(peer, EarlierOffer(record.packed, needed=True))
+        return out
 
     def _offer_window(self, run: _Run, now: float) -> Out:
         """Refill the window, give its uploads priority, and offer each item that is due for an offer."""
         # Refill only a half-empty window: sorting is costly, and exact order gains little.
-        # While versions with no other copy are waiting, slots whose version has a copy are treated as empty.
-        occupied = sum(not item.expected for item in run.window) if run.sole_copy_waits else _WINDOW_ITEMS
-        if min(len(run.window), occupied) < _WINDOW_ITEMS // 2:
-            _refill(run)
-        window, timeout = _in_order(run, run.window), self._settings.drain_patience
-        out = self._context.serving.give_first([item.record.root for item in window], now)
+        if _occupied_slots(run) < _WINDOW_ITEMS // 2:
+            _refill_window(run)
+        window = _most_endangered_first(run, run.window)
+        timeout = self._settings.drain_patience
+        out: Out = []
+        out += self._context.serving.give_first([item.record.root for item in window], now)
         for item in window:
             if self._is_earlier(item) and self._context.serving.is_pulled(item.record.root):
                 continue  # A peer is downloading it. Any further receiver would keep a needless copy forever.
             if now >= item.offered_at + timeout:
-                if not (offers := self._offer(item)):
-                    item.tried.clear()  # Start over: a peer may have space by now.
-                out, item.offered_at = out + (offers or self._offer(item)), now
+                out += self._offer_or_start_over(item)
+                item.offered_at = now
                 if self._is_earlier(item) and self._placement.bucket.is_source_of(item.record.key):
                     out.append(BucketVersionsNeeded(item.record.key))
             run.wake_at = min(run.wake_at, item.offered_at + timeout)
         return out
 
+    def _offer_or_start_over(self, item: _Item) -> Out:
+        """Offer a version to the next peer. After the last, begin a new round: one may have space by now."""
+        offers = self._offer(item)
+        if offers:
+            return offers
+        item.tried.clear()
+        return self._offer(item)
+
     # --- time -------------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
+        """Advance the running drain. After a drain, stop leaving when that time is over."""
+        if self._run is not None:
+            return self._advance(self._run, now)
+        if now >= self._leaving_until:
+            return self.set_leaving(is_leaving=False, now=now)
+        return []
+
+    def _advance(self, run: _Run, now: float) -> Out:
         """Count, ask and offer what is due, and answer the requests that are done."""
-        run, out = self._run, Out()
-        if run is None:
-            return self.set_leaving(is_leaving=False, now=now) if now >= self._stays_at else out
         self._forget_departed(run, now)
-        for _ in range(_BATCH):
-            if (due := run.recount.pop_due(now)) is None:
-                break
-            _, key_hash = due
-            assert isinstance(key_hash, bytes)
-            for item in run.items[key_hash]:
-                (self._count_original if item.is_original else self._count)(run, item, now)
-        out += self._send_questions(run)
-        if now >= min(run.tick_at, *run.deadlines.values()) or not run.pending:
+        self._count_due_items(run, now)
+        out = self._send_pledge_requests(run)
+
+        is_tick_due = now >= run.tick_at
+        is_any_answer_due = now >= min(run.deadlines.values())
+        if is_tick_due or is_any_answer_due or not run.pending:
             self._cover_unconfirmed(run, now)
-        if now >= run.tick_at:
-            offers, handed_over = self._handover.advance(now)
-            run.copied.update(filter(None, map(self._context.versions.visible, handed_over)))
-            out, run.tick_at = out + offers, now + _TICK
-        if now >= max(run.deadlines.values()) or not self._is_busy(run):
+        if is_tick_due:
+            out += self._advance_zone_handover(run, now)
+            run.tick_at = now + _TICK
+
+        is_time_up = now >= max(run.deadlines.values())
+        if is_time_up or not self._is_busy(run):
             return self._end(run, now)
-        for ticket in [ticket for ticket, deadline in run.deadlines.items() if now >= deadline]:
-            del run.deadlines[ticket]
-            out.append(DrainAnswered(ticket, self._report(run, now)))
+        out += self._answer_due_tickets(run, now)
         recount_at = max(run.recount.next(), now + self._settings.scan_pause)
         run.wake_at = min(run.tick_at, recount_at, *run.deadlines.values())
-        return out + self._offer_window(run, now)
+        out += self._offer_window(run, now)
+        return out
+
+    def _count_due_items(self, run: _Run, now: float) -> None:
+        """Count the items of at most `_BATCH` artifacts whose count is due."""
+        for _ in range(_BATCH):
+            key_hash = run.pop_due_recount(now)
+            if key_hash is None:
+                return
+            for item in run.items[key_hash]:
+                if item.is_original:
+                    self._count_original(run, item, now)
+                else:
+                    self._count(run, item, now)
+
+    def _advance_zone_handover(self, run: _Run, now: float) -> Out:
+        """Offer our copies that are the last outside their author's zone, and note those handed over."""
+        offers, handed_over = self._zone_handover.advance(now)
+        for key in handed_over:
+            record = self._context.versions.visible(key)
+            if record is not None:
+                run.copied.add(record)
+        return offers
+
+    def _answer_due_tickets(self, run: _Run, now: float) -> Out:
+        """Give the callers whose time is up the result so far. The drain goes on for the others."""
+        out: Out = []
+        for ticket, deadline in list(run.deadlines.items()):
+            if now >= deadline:
+                del run.deadlines[ticket]
+                out.append(DrainAnswered(ticket, self._report(run, now)))
+        return out
 
     def _is_busy(self, run: _Run) -> bool:
         """Return whether there is anything to wait for: a copy, a publication, or an upload to the bucket."""
-        if run.pending or self._handover.is_pending:
+        if run.pending or self._zone_handover.is_pending:
             return True
         if any(run.awaits_more[ticket] for ticket in run.deadlines):
             return True
@@ -818,65 +1020,115 @@ class Drain:
 
     def _report(self, run: _Run, now: float) -> DrainReport:
         """Return the result so far: what was copied, what lacks copies, and what is exempt but only here."""
-        below = []
-        short = (item for item in run.short if not self._is_earlier_reference(item))
-        for item in sorted(_in_order(run, short), key=lambda item: item.copies):
-            record, age = item.record, now - item.since
-            name = f"{record.key.text}@{record.sequence}" if self._is_earlier(item) else record.key.text
-            below.append(
-                Short(name, record.sequence, item.copies, self._wanted(record), quality_of(record), age)
-            )
-        exempt = filter(self._is_exempt, self._context.inventory.versions())
-        only_here = (one for one in exempt if not self._guard.other_holders(one))
-        not_covered = tuple(f"{one.key.text}@{one.sequence}" for one in only_here)
-        return DrainReport(len(run.copied), tuple(below), now - run.began, not_covered)
+        reportable = (item for item in run.short if not self._is_earlier_reference(item))
+        short = _most_endangered_first(run, reportable)
+        short.sort(key=lambda item: item.confirmed_copies)
+        below = tuple(self._describe(item, now) for item in short)
+        not_covered = tuple(
+            f"{record.key.text}@{record.sequence}"
+            for record in self._context.inventory.versions()
+            if self._is_exempt(record) and not self._guard.other_holders(record)
+        )
+        return DrainReport(len(run.copied), below, now - run.began, not_covered)
+
+    def _describe(self, item: _Item, now: float) -> Short:
+        """Return the report's row for a version that lacks copies."""
+        record = item.record
+        name = record.key.text
+        if self._is_earlier(item):
+            name += f"@{record.sequence}"
+        return Short(
+            artifact=name,
+            sequence=record.sequence,
+            copies=item.confirmed_copies,
+            wanted=self._target_copies(record),
+            quality=quality_of(record),
+            age=now - item.since,
+        )
 
     def _end(self, run: _Run, now: float) -> Out:
         """Finish the drain, and answer all open requests. The node stays leaving for `settings.leaving`."""
         report = self._report(run, now)
-        self._run, self._stays_at = None, now + self._settings.leaving
-        self._placement.draining, self._placement.unsecured = False, {}
-        self._handover.end()
-        answers = (DrainAnswered(ticket, report) for ticket in run.deadlines)
-        event = DrainCompleted(report.copied, tuple(short.artifact for short in report.below))
-        return [
-            *self._context.serving.give_first([], now),
-            *answers,
-            *([] if run.is_brief else [Tell(event)]),
-        ]
+        self._run = None
+        self._leaving_until = now + self._settings.leaving
+        self._placement.draining = False
+        self._placement.unsecured = {}
+        self._zone_handover.end()
+        out: Out = []
+        out += self._context.serving.give_first([], now)  # The window's uploads lose their priority.
+        out += [DrainAnswered(ticket, report) for ticket in run.deadlines]
+        if not run.is_brief:
+            lacking_copies = tuple(short.artifact for short in report.below)
+            out.append(Tell(DrainCompleted(report.copied, lacking_copies)))
+        return out
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return self._stays_at if self._run is None else self._run.wake_at
+        if self._run is None:
+            return self._leaving_until
+        return self._run.wake_at
 
 
 def _purpose(run: _Run, *, is_own: bool) -> Purpose:
+    """Return which row of `required_copies.NEEDS` applies to a version."""
     if run.is_brief:
         return Purpose.STOP
-    return Purpose.DRAIN_OWN if is_own else Purpose.DRAIN_HELD
+    if is_own:
+        return Purpose.DRAIN_OWN
+    return Purpose.DRAIN_HELD
+
+
+def _names_other_files(record: Record) -> bool:
+    """Return whether a version is a pointer, such as `latest`, or a shard index."""
+    return bool(target_of(record) or save_of(record) or is_saved_pointer(record))
+
+
+def _stand_in_at_author(record: Record) -> StandIn:
+    """Return what a version's author should pledge if we do not know what it holds."""
+    if KINDS[record.kind].has_games:
+        # A later version will do only if it continues ours. The author needs our record to check that.
+        return StandIn(entry_of(record), is_exact=True, records=(record.packed,))
+    return StandIn(entry_of(record), is_exact=False)
 
 
 def _has_confirmed(peer: PeerId, items: Iterable[_Item]) -> bool:
     """Return whether a holder has pledged some of these versions, and refused none."""
-    return {item.answers[peer] for item in items if peer in item.answers} == {True}
+    answers = [item.answers[peer] for item in items if peer in item.answers]
+    return bool(answers) and all(answers)
 
 
-def _in_order(run: _Run, items: Iterable[_Item]) -> list[_Item]:
+def _most_endangered_first(run: _Run, items: Iterable[_Item]) -> list[_Item]:
     """Sort items by fewest expected copies, highest quality, then age. A brief drain puts our own first."""
     ordered = sorted(
-        items, key=lambda item: endangerment(item.expected, quality_of(item.record), -item.since)
+        items, key=lambda item: endangerment(item.expected_copies, quality_of(item.record), -item.since)
     )
-    return sorted(ordered, key=lambda item: not item.is_own) if run.is_brief else ordered
+    if run.is_brief:
+        ordered.sort(key=lambda item: not item.is_own)
+    return ordered
 
 
-def _refill(run: _Run) -> None:
+def _occupied_slots(run: _Run) -> int:
+    """Return how many of the window's slots are taken.
+
+    While versions with no other copy are waiting, slots whose version has a copy are treated as empty.
+    """
+    if run.sole_copy_waits:
+        return sum(1 for item in run.window if item.expected_copies == 0)
+    return len(run.window)
+
+
+def _refill_window(run: _Run) -> None:
     """Fill the window with the most endangered items. Only those without a copy count toward its bytes."""
     # A version with one copy can spread from there, so it yields its slot to those with none.
-    run.window = {item: None for item in run.window if not item.expected}
-    size, run.sole_copy_waits = sum(item.record.size for item in run.window), False
-    for item in _in_order(run, (item for item in run.to_offer if item not in run.window)):
-        if len(run.window) >= _WINDOW_ITEMS or size >= _WINDOW_BYTES:
-            run.sole_copy_waits = not item.expected
+    run.window = {item: None for item in run.window if item.expected_copies == 0}
+    run.sole_copy_waits = False
+    window_bytes = sum(item.record.size for item in run.window)
+    waiting = (item for item in run.to_offer if item not in run.window)
+    for item in _most_endangered_first(run, waiting):
+        is_sole_copy = item.expected_copies == 0
+        if len(run.window) >= _WINDOW_ITEMS or window_bytes >= _WINDOW_BYTES:
+            run.sole_copy_waits = is_sole_copy
             return
         run.window[item] = None
-        size += 0 if item.expected else item.record.size
+        if is_sole_copy:
+            window_bytes += item.record.size

@@ -1,8 +1,8 @@
 """The part of a drain that passes on the last copy outside an author's zone.
 
-A *drain* hands a node's data over before its machine is shut down. A *zone* is a group of nodes that may fail
-together, such as a data centre. If all other copies of a version are in its author's zone, they could all be
-lost at once. So we offer ours to a *successor*: a non-ephemeral node outside that zone.
+A drain (`drain.py`) hands a node's data over before its machine is shut down. A zone is a group of nodes that
+may fail together, such as a data centre. If all other copies of a version are in its author's zone, they
+could all be lost at once. So we offer ours to a successor: a non-ephemeral node outside that zone.
 
 Such a version has enough copies, so it never makes a drain fail. The drain waits for it only while an
 eligible node outside that zone has not declined it.
@@ -22,9 +22,15 @@ _MAX_IN_FLIGHT: Final = 256
 
 @dataclass(slots=True)
 class _Copy:
+    """A version of which we hold the last copy outside its author's zone."""
+
     record: Record
-    offered: dict[PeerId, float] = field(default_factory=dict)  # when each peer last got an offer
-    declined: set[PeerId] = field(default_factory=set)
+    offered_at: dict[PeerId, float] = field(default_factory=dict)
+    declined_by: set[PeerId] = field(default_factory=set)
+
+    def last_offer_to(self, peer: PeerId) -> float:
+        """Return when a peer last got an offer; `-NEVER` if it has had none."""
+        return self.offered_at.get(peer, -NEVER)
 
 
 class ZoneHandover:
@@ -44,39 +50,51 @@ class ZoneHandover:
 
     def begin(self) -> None:
         """Find the versions that need a successor."""
-        found = filter(self._placement.successors, self._versions.all_visible())
-        self._copies = {record.key: _Copy(record) for record in found}
+        self._copies = {}
+        for record in self._versions.all_visible():
+            if self._placement.successors(record):
+                self._copies[record.key] = _Copy(record)
 
     def end(self) -> None:
         """Give up on the remaining versions; repair continues with them."""
         self._copies = {}
 
-    def refused(self, key: ArtifactKey, peer: PeerId) -> None:
-        """Note that a peer declined our offer."""
-        if (copy := self._copies.get(key)) is not None and peer in copy.offered:
-            copy.declined.add(peer)
+    def on_offer_declined(self, key: ArtifactKey, peer: PeerId) -> None:
+        """Rule out a peer as the successor for an artifact."""
+        copy = self._copies.get(key)
+        if copy is not None and peer in copy.offered_at:
+            copy.declined_by.add(peer)
 
     def advance(self, now: float) -> tuple[Out, list[ArtifactKey]]:
         """Return the next offers, and the artifacts that have been handed over since the last call.
 
-        A version is offered to the successor that has gone longest without an offer. The next offer follows
-        after a timeout, unless a peer is downloading it. With no successor left, because a copy now exists or
-        all have declined, the version is forgotten. It counts as handed over if a peer that got an offer
-        holds it.
+        With no successor left, because a copy now exists or all have declined, a version is forgotten. It
+        counts as handed over if a peer that got an offer holds it.
         """
-        out: Out = []
-        done = []
+        offers: Out = []
+        handed_over = []
         for key, copy in list(islice(self._copies.items(), _MAX_IN_FLIGHT)):
-            record, offered = copy.record, copy.offered
-            pool = [peer for peer in self._placement.successors(record) if peer not in copy.declined]
-            if not pool:
-                del self._copies[key]
-                done += [key] if offered.keys() & self._placement.confirmed(record) else []
+            successors = self._placement.successors(copy.record)
+            willing = [peer for peer in successors if peer not in copy.declined_by]
+            if willing:
+                offers += self._offer_if_due(copy, willing, now)
                 continue
-            latest = max(offered.get(peer, -NEVER) for peer in pool)
-            is_pulled = latest > -NEVER and self._serving.is_pulled(record.root)
-            if now >= latest + self._timeout and not is_pulled:
-                peer = min(pool, key=lambda one: offered.get(one, -NEVER))
-                offered[peer] = now
-                out += self._placement.offer_to(peer, record, insist=True)
-        return out, done
+            del self._copies[key]
+            if any(holder in copy.offered_at for holder in self._placement.confirmed(copy.record)):
+                handed_over.append(key)
+        return offers, handed_over
+
+    def _offer_if_due(self, copy: _Copy, successors: list[PeerId], now: float) -> Out:
+        """Offer a version to the successor that has gone longest without an offer.
+
+        After an offer, the next one waits for a timeout, and for as long as a peer is downloading.
+        """
+        last_offer_at = max(copy.last_offer_to(peer) for peer in successors)
+        was_offered = last_offer_at > -NEVER
+        if was_offered and self._serving.is_pulled(copy.record.root):
+            return []
+        if now < last_offer_at + self._timeout:
+            return []
+        successor = min(successors, key=copy.last_offer_to)
+        copy.offered_at[successor] = now
+        return self._placement.offer_to(successor, copy.record, insist=True)
