@@ -1,7 +1,7 @@
 """Delay the replacement of a holder that may only be rebooting.
 
-When a holder stops or is lost, *repair* chooses another node to copy its artifacts. If the holder is back two
-minutes later, every database was copied for nothing. So an absent holder is *awaited*: repair does not
+When a holder stops or is lost, repair chooses another node to copy its artifacts. If the holder is back two
+minutes later, every database was copied for nothing. So an absent holder is awaited: repair does not
 replace it for `repair_after_seconds`, provided that running nodes have enough copies of the artifact:
 
     disks of running nodes that have it    absent holders that are awaited
@@ -44,27 +44,32 @@ from ringgossip.protocol.replicas.holdings.replica_map import key_hash_of
 from ringgossip.wire.messages import ABSENT_KEY_BYTES, MAX_ABSENT_KEYS, AbsentHolder
 
 # Beyond these limits reports are ignored, which at worst costs a needless copy.
-_MAX_CHARGE: Final = 50_000  # keys from one sender
-_MIN_CHARGE: Final = 800  # for a report with any news, because it causes a rescan
+# A sender is charged one for each new key that it reports.
+_MAX_CHARGE_PER_SENDER: Final = 50_000
+_MIN_CHARGE_PER_REPORT: Final = 800  # Even one new key causes a rescan.
 # One token admits many senders, so token nodes are also heard only up to these totals.
 _MAX_REPORTED_MEMBERS: Final = 256
 _MAX_REPORTED_KEYS: Final = 200_000
 
 
 def max_awaited(living_disks: int, absent_disks: int) -> int:
-    """Return for how many of its absent holders an artifact can wait."""
+    """Return for how many of its absent holders an artifact can wait, by the module's table."""
     if living_disks >= 3:
         return absent_disks
-    return min(absent_disks, 1) if living_disks == 2 else 0
+    if living_disks == 2:
+        return min(absent_disks, 1)
+    return 0
 
 
 @dataclass(slots=True)
 class _Absence:
+    """What we know about one absent member."""
+
     since: float
     # The `_short_key` of each artifact that the absent member holds, according to other members.
-    reported: set[bytes] = field(default_factory=set)
-    charges: Counter[PeerId] = field(default_factory=Counter)  # by sender, toward `_MAX_CHARGE`
-    report: Survey[list[bytes]] = field(default_factory=Survey)  # caches `_keys_in_common` for new links
+    reported_keys: set[bytes] = field(default_factory=set)
+    charges: Counter[PeerId] = field(default_factory=Counter)  # by sender, toward `_MAX_CHARGE_PER_SENDER`
+    cached_keys_in_common: Survey[list[bytes]] = field(default_factory=Survey)  # for reports on new links
 
 
 class AbsentHolders:
@@ -86,16 +91,17 @@ class AbsentHolders:
         """Return the awaited holders of an artifact, one for each disk. `record` is its current version."""
         if not self._absences:
             return []
-        held = dict(self._context.placement.incumbents(record))  # holder -> the latest sequence that it has
-        oldest = self._lag.oldest_allowed(record)
-        return self._awaited(record, held, (peer for peer, sequence in held.items() if sequence >= oldest))
+        sequence_by_holder = dict(self._context.placement.incumbents(record))
+        oldest_allowed = self._lag.oldest_allowed(record)
+        up_to_date = (peer for peer, sequence in sequence_by_holder.items() if sequence >= oldest_allowed)
+        return self._choose_awaited(record, holders=sequence_by_holder, up_to_date=up_to_date)
 
     def holders_of_earlier(self, record: Record) -> list[PeerId]:
         """Like `holders`, for an earlier version that we hold. Copies of other versions are ignored."""
         holders = [*self._replica_map.holders(record), self._context.me]
-        return self._awaited(record, holders, holders)
+        return self._choose_awaited(record, holders=holders, up_to_date=holders)
 
-    def _awaited(
+    def _choose_awaited(
         self, record: Record, holders: Collection[PeerId], up_to_date: Iterable[PeerId]
     ) -> list[PeerId]:
         """Return the absent holders to wait for, one for each disk, the most recently lost first.
@@ -103,21 +109,26 @@ class AbsentHolders:
         The absent ones are among `holders`, or were reported by other members. The living disks among
         `up_to_date` decide for how many we can wait, by the module's table.
         """
-        key = _short_key(record.key.hash)
-        absent = {
-            self._disk_of(peer): peer
-            for peer, absence in self._absences.items()
-            if peer in holders or key in absence.reported
-            if peer != record.signer and self._may_return(peer)
-        }
-        if not absent:
+        short_key = _short_key(record.key.hash)
+        absent_by_disk: dict[Hashable, PeerId] = {}
+        for peer, absence in self._absences.items():
+            is_holder = peer in holders or short_key in absence.reported_keys
+            if is_holder and peer != record.signer and self._may_return(peer):
+                absent_by_disk[self._disk_of(peer)] = peer
+        if not absent_by_disk:
             return []
-        living = set(map(self._disk_of, self._context.placement.living(up_to_date)))
+        living_disks = self._living_disks(up_to_date)
+        missing = [peer for disk, peer in absent_by_disk.items() if disk not in living_disks]
         # A rented machine vanished ten minutes ago, and the trainer reboots now. If we can wait for only
         # one, the trainer is more likely to return.
-        missing = (peer for disk, peer in absent.items() if disk not in living)
-        latest_first = sorted(missing, key=self._until)[::-1]
-        return latest_first[: max_awaited(len(living), len(latest_first))]
+        missing.sort(key=self._awaited_until)
+        missing.reverse()
+        limit = max_awaited(len(living_disks), len(missing))
+        return missing[:limit]
+
+    def _living_disks(self, peers: Iterable[PeerId]) -> set[Hashable]:
+        """Return the disks of those of these peers that are running."""
+        return {self._disk_of(peer) for peer in self._context.placement.living(peers)}
 
     def _disk_of(self, peer: PeerId) -> Hashable:
         """Return a value that is equal for nodes that share a disk. An unknown peer has its own disk."""
@@ -140,7 +151,7 @@ class AbsentHolders:
             return member is not None  # A report may arrive before the certificate, or name no node at all.
         return self._context.catalog.revocation(certificate) is None
 
-    def _until(self, peer: PeerId) -> float:
+    def _awaited_until(self, peer: PeerId) -> float:
         """Return when we stop waiting for an absent member."""
         return self._absences[peer].since + self._rules.settings.repair_after_seconds
 
@@ -148,8 +159,10 @@ class AbsentHolders:
 
     def explanation(self, record: Record, now: float) -> str:
         """Return a sentence on who is awaited for an artifact, and until when; empty if no node is."""
-        awaited = self._missed(record)
-        return f"Repair waits for {self._names_and_times(awaited, now)}." if awaited else ""
+        awaited = self._holders_delaying_repair(record)
+        if not awaited:
+            return ""
+        return f"Repair waits for {self._names_and_times(awaited, now)}."
 
     def problems(self, now: float) -> list[Problem]:
         """Return a note while repair waits for other holders of our copies."""
@@ -163,32 +176,46 @@ class AbsentHolders:
         )
         if not count:
             return []
-        artifacts = "at least " * (count >= MAX_ABSENT_KEYS) + count_text(count, "artifact")
+        artifacts = count_text(count, "artifact")
+        if count >= MAX_ABSENT_KEYS:  # `_copies_in_common` may have left some out.
+            artifacts = f"at least {artifacts}"
         text = f"the repair of {artifacts} waits for {self._names_and_times(peers, now)}"
         return [problem("holders_awaited", text, "to copy them sooner, lower `repair_after_seconds`")]
 
     def _count_delayed(self) -> tuple[int, list[PeerId]]:
         """Return how many of our copies await another holder, and those holders."""
-        common = dict.fromkeys(record for peer in self._absences for record in self._in_common(peer))
-        missed = [awaited for awaited in map(self._missed, common) if awaited]
-        return len(missed), list(dict.fromkeys(peer for awaited in missed for peer in awaited))
+        common: dict[Record, None] = {}
+        for peer in self._absences:
+            common |= dict.fromkeys(self._copies_in_common(peer))
+        delayed_count = 0
+        all_awaited: dict[PeerId, None] = {}
+        for record in common:
+            awaited = self._holders_delaying_repair(record)
+            if awaited:
+                delayed_count += 1
+                all_awaited |= dict.fromkeys(awaited)
+        return delayed_count, list(all_awaited)
 
-    def _missed(self, record: Record) -> list[PeerId]:
+    def _holders_delaying_repair(self, record: Record) -> list[PeerId]:
         """Return the awaited holders, unless the artifact has enough copies without them."""
-        awaited, placement = self.holders(record), self._context.placement
+        awaited = self.holders(record)
         if not awaited or self._context.catalog.is_unlisted(record.key):
             return []
-        living = placement.living(peer for peer, _ in placement.incumbents(record) if peer != record.signer)
-        is_short = len(set(map(self._disk_of, living))) < self._rules.settings.copies_of(record.kind)
-        return awaited if is_short else []
+        holders = (peer for peer, _ in self._context.placement.incumbents(record) if peer != record.signer)
+        if len(self._living_disks(holders)) >= self._rules.settings.copies_of(record.kind):
+            return []
+        return awaited
 
     def _names_and_times(self, peers: Iterable[PeerId], now: float) -> str:
-        def describe(peer: PeerId) -> str:
-            left = max(0.0, self._until(peer) - now)
-            until = utc_text(self._context.clock.wall(now) + left)
-            return f"{self._membership.name_of(peer)} until {until} (in {seconds_text(left)})"
-
-        return names_text(sorted(map(describe, peers)))
+        """Return a text that names these absent members, and says until when each is awaited."""
+        phrases = []
+        for peer in peers:
+            seconds_left = max(0.0, self._awaited_until(peer) - now)
+            until = utc_text(self._context.clock.wall(now) + seconds_left)
+            phrases.append(
+                f"{self._membership.name_of(peer)} until {until} (in {seconds_text(seconds_left)})"
+            )
+        return names_text(sorted(phrases))
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -199,15 +226,16 @@ class AbsentHolders:
         """
         if not self._rules.settings.repair_after_seconds or not self._may_return(peer):
             return []
-        self._absences.setdefault(peer, _Absence(now)).since = now
-        return self._report([peer], self._context.dialing.peers(), now)
+        absence = self._absences.setdefault(peer, _Absence(now))
+        absence.since = now  # Another holder's report may have created it earlier.
+        return self._report_absences([peer], self._context.dialing.peers(), now)
 
     def member_up(self, peer: PeerId) -> bool:
         """End an absence; return whether there was one."""
         return self._absences.pop(peer, None) is not None
 
     def credentials_ended(self, now: float) -> None:
-        """Have the awaited holders replaced that a revocation keeps from returning."""
+        """Have new holders chosen in place of the absent ones whose certificates were revoked."""
         for peer in self._absences:
             if not self._may_return(peer):
                 self._rules.rescan(now, peer)
@@ -215,108 +243,137 @@ class AbsentHolders:
     def admitted(self, record: Record, before: Record | None, now: float) -> None:
         """Note that the catalog has replaced `before` by `record`, to track how far copies may lag."""
         if before is not None and KINDS[record.kind].live:
-            self._lag.admitted(record, before, now)
+            self._lag.on_new_version(record, before, now)
 
     def greeted(self, peer: PeerId, now: float) -> Out:
         """Report the absences to a newly linked peer."""
         self._first_link_at = min(self._first_link_at, now)
-        return self._report(filter(self._may_return, self._absences), [peer], now)
+        expected_back = (absent for absent in self._absences if self._may_return(absent))
+        return self._report_absences(expected_back, [peer], now)
 
-    def _report(self, absent: Iterable[PeerId], recipients: Iterable[PeerId], now: float) -> Out:
-        """Send an `AbsentHolder` about each absent member to the living recipients that understand it."""
-        members = filter(None, map(self._membership.member, recipients))
-        able = [member.peer for member in members if member.is_live and AWAITS in member.facts.abilities]
-        if not able:
+    def _report_absences(self, absent: Iterable[PeerId], linked: Iterable[PeerId], now: float) -> Out:
+        """Send an `AbsentHolder` about each absent member to the linked peers that can receive it."""
+        recipients = [peer for peer in linked if self._can_receive_reports(peer)]
+        if not recipients:
             return []
         out: Out = []
         for peer in absent:
             absence = self._absences[peer]
-            keys = absence.report.get(
+            keys = absence.cached_keys_in_common.get(
                 partial(self._keys_in_common, peer),
                 count=self._context.inventory.count(),
                 now=now,
-                situation=len(absence.reported),
+                situation=len(absence.reported_keys),
             )
             if keys:
                 report = AbsentHolder(peer, int(now - absence.since), b"".join(keys))
-                out += [Send(recipient, report, LINK) for recipient in able]
+                out += [Send(recipient, report, LINK) for recipient in recipients]
         return out
+
+    def _can_receive_reports(self, peer: PeerId) -> bool:
+        """Return whether a peer is a living member whose release understands `AbsentHolder`."""
+        member = self._membership.member(peer)
+        return member is not None and member.is_live and AWAITS in member.facts.abilities
 
     def _keys_in_common(self, peer: PeerId) -> list[bytes]:
         """Return the short keys of the artifacts that both we and an absent member hold, largest first.
 
         An artifact is left out if so many nodes want it anyway that repair would choose no extra holder.
         """
-        common = (record for record in self._in_common(peer) if self._may_need_backups(record))
+        common = (record for record in self._copies_in_common(peer) if self._may_need_backups(record))
         return [_short_key(record.key.hash) for record in islice(common, MAX_ABSENT_KEYS)]
 
     def _may_need_backups(self, record: Record) -> bool:
         return self._rules.census_of(record).may_need_backups()
 
-    def _in_common(self, peer: PeerId) -> list[Record]:
+    def _copies_in_common(self, peer: PeerId) -> list[Record]:
         """Return our copies of the artifacts that an absent member holds too, largest first.
 
         Of each kind there are at most `MAX_ABSENT_KEYS`, which bounds the work of the callers.
         """
-        catalog, versions = self._context.catalog, self._context.versions
-        keys = dict.fromkeys(map(key_hash_of, self._replica_map.held_by(peer)))
-        if reported := self._absences[peer].reported:
-            keys |= dict.fromkeys(key for key in catalog.key_hashes() if key[:ABSENT_KEY_BYTES] in reported)
         by_kind: dict[str, list[Record]] = {}
-        for newest in filter(None, map(catalog.in_memory, keys)):
-            if (held := versions.visible(newest.key)) is not None:
-                by_kind.setdefault(held.kind, []).append(held)
-        size = attrgetter("size")
-        largest = (
-            record for of_kind in by_kind.values() for record in nlargest(MAX_ABSENT_KEYS, of_kind, size)
-        )
-        return sorted(largest, key=size, reverse=True)
+        for key_hash in self._key_hashes_held_by(peer):
+            newest = self._context.catalog.in_memory(key_hash)
+            if newest is None:
+                continue
+            our_copy = self._context.versions.visible(newest.key)
+            if our_copy is not None:
+                by_kind.setdefault(our_copy.kind, []).append(our_copy)
+        by_size = attrgetter("size")
+        largest: list[Record] = []
+        for copies in by_kind.values():
+            largest += nlargest(MAX_ABSENT_KEYS, copies, key=by_size)
+        return sorted(largest, key=by_size, reverse=True)
+
+    def _key_hashes_held_by(self, peer: PeerId) -> Collection[bytes]:
+        """Return the artifacts that an absent member has announced itself, or that others have reported."""
+        key_hashes = {key_hash_of(entry): None for entry in self._replica_map.held_by(peer)}
+        reported_keys = self._absences[peer].reported_keys
+        if reported_keys:
+            for key_hash in self._context.catalog.key_hashes():
+                if key_hash[:ABSENT_KEY_BYTES] in reported_keys:
+                    key_hashes[key_hash] = None
+        return key_hashes
 
     def reported(self, report: AbsentHolder, sender: PeerId, now: float) -> Out:
         """Record another holder's report of an absence, unless we already know that member's holdings."""
         peer = PeerId(report.peer)
-        if self._replica_map.knows_holdings(peer) or self._is_full(peer, sender):
+        if self._replica_map.knows_holdings(peer) or self._is_over_report_limit(peer, sender):
             return []
-        is_about_to_go = peer in self._membership.alive()  # The sender has noticed it before us.
-        since = now if is_about_to_go else min(now - report.seconds, self._first_link_at)
-        absence = self._absences.get(peer) or _Absence(since)
+        if peer in self._membership.alive():
+            since = now  # The sender has noticed the absence before us.
+        else:
+            since = min(now - report.seconds, self._first_link_at)
+        absence = self._absences.get(peer)
+        if absence is None:
+            absence = _Absence(since)
         if now >= absence.since + self._rules.settings.repair_after_seconds:
             return []
-        starts = range(0, len(report.keys), ABSENT_KEY_BYTES)
-        if news := {report.keys[start : start + ABSENT_KEY_BYTES] for start in starts} - absence.reported:
+        new_keys = _short_keys_in(report) - absence.reported_keys
+        if new_keys:
             self._absences[peer] = absence
-            absence.reported |= news
-            absence.charges[sender] += max(len(news), _MIN_CHARGE)
+            absence.reported_keys |= new_keys
+            absence.charges[sender] += max(len(new_keys), _MIN_CHARGE_PER_REPORT)
             self._rules.rescan(now, peer)
         return []
 
-    def _is_full(self, peer: PeerId, sender: PeerId) -> bool:
+    def _is_over_report_limit(self, peer: PeerId, sender: PeerId) -> bool:
         """Return whether a sender's report about this peer must be ignored, to bound our memory and work."""
-        if sum(absence.charges[sender] for absence in self._absences.values()) >= _MAX_CHARGE:
+        senders_charge = sum(absence.charges[sender] for absence in self._absences.values())
+        if senders_charge >= _MAX_CHARGE_PER_SENDER:
             return True
         if self._context.catalog.is_enrolled(sender):
-            return False
+            return False  # The other limits apply only to token nodes.
         if peer not in self._absences and len(self._absences) >= _MAX_REPORTED_MEMBERS:
             return True
-        return sum(len(absence.reported) for absence in self._absences.values()) >= _MAX_REPORTED_KEYS
+        total_keys = sum(len(absence.reported_keys) for absence in self._absences.values())
+        return total_keys >= _MAX_REPORTED_KEYS
 
     # --- time -------------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
         """Have new holders chosen in place of those that have not returned in time."""
         self._lag.wake(now)
-        for peer in [peer for peer in self._absences if now >= self._until(peer)]:
+        overdue = [peer for peer in self._absences if now >= self._awaited_until(peer)]
+        for peer in overdue:
             del self._absences[peer]
             self._rules.rescan(now, peer)
         return []
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return min([self._lag.period_ends_at, *map(self._until, self._absences)])
+        return min([self._lag.period_ends_at, *map(self._awaited_until, self._absences)])
 
 
 def _short_key(key_hash: bytes) -> bytes:
+    """Return the prefix of a key hash that names an artifact in an `AbsentHolder`."""
     return key_hash[:ABSENT_KEY_BYTES]
+
+
+def _short_keys_in(report: AbsentHolder) -> set[bytes]:
+    """Split the concatenated short keys of a report."""
+    starts = range(0, len(report.keys), ABSENT_KEY_BYTES)
+    return {report.keys[start : start + ABSENT_KEY_BYTES] for start in starts}
 
 
 class _AllowedLag:
@@ -332,8 +389,8 @@ class _AllowedLag:
         self.period_ends_at = now + period
         self._is_first_period = True  # We do not know how old the versions from before our start are.
         # For the artifacts that have grown in each period, their sequence when it began.
-        self._current: dict[ArtifactKey, int] = {}
-        self._previous: dict[ArtifactKey, int] = {}
+        self._at_this_period_start: dict[ArtifactKey, int] = {}
+        self._at_previous_period_start: dict[ArtifactKey, int] = {}
 
     def oldest_allowed(self, record: Record) -> int:
         """Return the lowest sequence that is still up to date, if `record` is the current version.
@@ -343,22 +400,38 @@ class _AllowedLag:
         """
         if not KINDS[record.kind].live:
             return record.sequence
-        return min(self._previous.get(record.key, self._at_period_start(record)), record.sequence)
+        oldest = self._at_previous_period_start.get(record.key)
+        if oldest is None:  # It did not grow in the previous period.
+            oldest = self._sequence_at_period_start(record)
+        return min(oldest, record.sequence)
 
-    def _at_period_start(self, record: Record) -> int:
+    def _sequence_at_period_start(self, record: Record) -> int:
         """Return the artifact's sequence when this period began; 0 if that is unknown."""
-        return self._current.get(record.key, 0 if self._is_first_period else record.sequence)
+        sequence = self._at_this_period_start.get(record.key)
+        if sequence is not None:
+            return sequence
+        if self._is_first_period:
+            return 0
+        return record.sequence  # It has not grown in this period.
 
-    def admitted(self, record: Record, before: Record, now: float) -> None:
-        """Note the sequence with which an artifact began this period. A recreated file starts anew."""
+    def on_new_version(self, record: Record, before: Record, now: float) -> None:
+        """Note the sequence with which an artifact began this period."""
         if descent(before, record).is_separate:
-            self._previous.pop(record.key, None)  # The file was begun again.
-            self._current[record.key] = record.sequence
-        self._current[record.key] = self._at_period_start(before)
+            # The file was recreated, so no copy of an older version is up to date.
+            self._at_previous_period_start.pop(record.key, None)
+            self._at_this_period_start[record.key] = record.sequence
+        else:
+            self._at_this_period_start[record.key] = self._sequence_at_period_start(before)
         self.period_ends_at = min(self.period_ends_at, now + self._period)
 
     def wake(self, now: float) -> None:
-        if now >= self.period_ends_at:
-            self._is_first_period = False
-            self._previous, self._current = self._current, {}
-            self.period_ends_at = now + self._period if self._previous else NEVER
+        """Begin the next period if this one is over."""
+        if now < self.period_ends_at:
+            return
+        self._is_first_period = False
+        self._at_previous_period_start = self._at_this_period_start
+        self._at_this_period_start = {}
+        if self._at_previous_period_start:
+            self.period_ends_at = now + self._period
+        else:
+            self.period_ends_at = NEVER  # No file has grown. The next new version restarts the timer.

@@ -1,21 +1,20 @@
 """Replicate the older versions that have data which the newest version lacks.
 
-A program deletes its database and creates a new one under the same name, which starts a new *epoch*. The old
-*games* (database rows, or lines of a JSON Lines file) now exist only in an older version, which its holders
-keep as a *predecessor*. The catalog names only the newest version, so ordinary repair would not replace a
-lost copy of the older one. Instead, the running holder with the lowest peer id offers it to other nodes, with
-its signed record.
+A program deletes its database and creates a new one under the same name, which starts a new epoch. The old
+games (database rows, or lines of a JSON Lines file) now exist only in an older version, which its holders
+keep as a *predecessor*. The catalog names only the newest version, so `repair.py` would not replace a lost
+copy of the older one. Instead, the running holder with the lowest peer id offers it to other nodes, in an
+`EarlierOffer` with its signed record.
 
-An *earlier* or *older* version is any but the newest. A predecessor is one that a node keeps for its data.
-`descent(earlier, later)` says how two versions relate. They are *separate* (`is_separate`) if they are
-different files that had the same name, like two epochs, so that each needs its own copies.
+`descent(earlier, later)` says how two versions relate. Its `is_separate` is true if they are different files
+that had the same name, like two epochs, so that each needs its own copies.
 
-These versions are offered until `copies` disks have them. Such an offer is marked as *needed*:
+These versions are offered until `copies` disks have them. Such an offer is marked as `needed`:
 
 - An earlier epoch.
-- An *offloaded* version: its author deleted the file, and relies on the cluster to keep it.
+- An offloaded version: its author deleted the file, and relies on the cluster to keep it.
 - The files of the previous checkpoint, if part of the newest was lost with its author (`_last_whole_saves`).
-- A state from before a *clean-up*, which deleted games from the same file, once a member has reached its
+- A state from before a clean-up, which deleted games from the same file, once a member has reached its
   `keep:`. Until then every node that wants the games has such a state, often each of another version.
 - A version that its author kept because games were deleted before they were sent (`hand_over`).
 
@@ -30,7 +29,7 @@ fetch them in a loop.
 """
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.catalog import Unlisted
@@ -52,40 +51,54 @@ from ringgossip.protocol.replicas.removal.guard import Guard
 from ringgossip.protocol.requests.answers import Short
 from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
 
-_SOON: Final = 2.0  # seconds from a change until the next round of offers
-_INTERVAL: Final = 20.0  # seconds between rounds of offers
+_DELAY_AFTER_CHANGE: Final = 2.0  # seconds from a change until the next round of offers
+_ROUND_INTERVAL: Final = 20.0  # seconds between rounds of offers
 _BACKLOG_INTERVAL: Final = 3.0  # the same after a round that reached `_MAX_OFFERS`
-_RENEW: Final = (
-    1.0  # seconds between calls of `OlderVersionLookup.fetch`, whose request lapses unless it is repeated
-)
-_GIVE_UP: Final = 90.0  # seconds without progress or a new offer until a download ends
-_DECLINED: Final = 600.0  # seconds until a peer that declined gets another offer
+_RENEW_INTERVAL: Final = 1.0  # seconds; a request to `OlderVersionLookup.fetch` lapses unless it is repeated
+_FETCH_TIMEOUT: Final = 90.0  # seconds without progress or a new offer until a download ends
+_DECLINE_COOLDOWN: Final = 600.0  # seconds until a peer that declined gets another offer
 _MAX_OFFERS: Final = 200  # per round
 _MAX_PENDING: Final = 1000
 # Why we removed a version. These values are persisted, in the flag `had SEQUENCE`.
-_EVICTED: Final = 1  # for any reason but the next
+_FORGOTTEN: Final = 0  # Storing this deletes the flag.
+_EVICTED: Final = 1  # for any reason but redundancy
 _REDUNDANT: Final = 2  # A comparison found all its games in other versions here.
-# The two sorts of offer, in the keys of `_Answers.declined`.
-_NEEDED: Final = True
-_FOR_COLLECTOR: Final = False
+
+
+class _OlderCopy(NamedTuple):
+    """A version that we hold, and the catalog's newest version of that artifact."""
+
+    record: Record
+    newest: Record
 
 
 @dataclass(slots=True)
 class _Answers:
     """What other peers said about one version that we offered."""
 
-    covered: dict[PeerId, None] = field(default_factory=dict)  # They have its games in other versions.
+    covered_by: dict[PeerId, None] = field(default_factory=dict)  # They have its games in other versions.
     # (peer, whether the offer was needed) -> when the peer may get that sort of offer again
-    declined: dict[tuple[PeerId, bool], float] = field(default_factory=dict)
-    offered: dict[PeerId, bool] = field(default_factory=dict)  # peer -> whether our last offer was needed
-    holders: int = 0  # the living nodes that had this version in the last round
+    declined_until: dict[tuple[PeerId, bool], float] = field(default_factory=dict)
+    last_offer_needed: dict[PeerId, bool] = field(default_factory=dict)  # for each peer that got an offer
+    holder_count: int = 0  # the living nodes that had this version in the last round
+
+    def is_in_cooldown(self, peer: PeerId, now: float, *, is_needed: bool) -> bool:
+        """Return whether a peer has declined this sort of offer, and may not get it again yet."""
+        until = self.declined_until.get((peer, is_needed))
+        return until is not None and now < until
+
+    def forget(self, peer: PeerId) -> None:
+        """Discard all that a peer has answered."""
+        self.covered_by.pop(peer, None)
+        for is_needed in (True, False):
+            self.declined_until.pop((peer, is_needed), None)
 
 
 @dataclass(slots=True)
 class _Queue:
     """The earlier versions of one artifact that we download, one at a time."""
 
-    until: float  # when to give up on the first
+    give_up_at: float  # applies to the first version
     records: dict[Record, None] = field(default_factory=dict)  # never empty
 
     @property
@@ -140,7 +153,7 @@ class OlderVersionRepair:
         self._older_versions = older_versions
         self._guard = guard  # lists our copies that have data which the newest version may lack
         self._eviction = eviction
-        self._awaiting = awaiting  # knows the absent holders that may only be rebooting
+        self._absent_holders = awaiting
         # artifact -> `_removal_key` -> why we removed it
         self._removal_reasons = flag_rows.removed_versions(flags)
         self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
@@ -148,19 +161,21 @@ class OlderVersionRepair:
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
         self._under_replicated: list[Short] = []  # the versions that had too few copies in the last round
-        self._offer_at = self._renew_at = NEVER
+        self._offers_left = _MAX_OFFERS  # how many more versions this round may offer
+        self._offer_at = NEVER
+        self._renew_at = NEVER
 
     # --- offering ---------------------------------------------------------------------------------
 
     def changed(self, now: float) -> None:
         """Schedule a round, because we may hold an earlier version that we did not hold before."""
-        self._offer_at = min(self._offer_at, now + _SOON)
+        self._offer_at = min(self._offer_at, now + _DELAY_AFTER_CHANGE)
 
     def hand_over(self, record: Record) -> Out:
         """Mark a version of ours to be offered to others and then removed here, once it is a predecessor.
 
-        `deleted_games/hidden_deletions.py` calls this when our program has deleted games that no other node has received yet. The
-        mark is persisted.
+        `deleted_games/hidden_deletions.py` calls this when our program has deleted games that no other node
+        has received yet. The mark is persisted.
         """
         self._to_hand_over[record.key, record.sequence] = None
         return [flag_rows.store_unsent_predecessor(record.key, record.sequence, is_held=True)]
@@ -173,41 +188,49 @@ class OlderVersionRepair:
         `Eviction` also opens links to get those promises.
         """
         removal = RemoveCopy(record, Cause.NO_ROOM, "another node has its deleted games now")
-        return self._eviction.release(removal, now) or self._offer(
-            record, newest, self._copies_wanted(record), now
-        )
+        releasing = self._eviction.release(removal, now)
+        if releasing:
+            return releasing
+        return self._offer(record, newest, self._copies_wanted(record), now)
 
     def _end_hand_overs(self, key: ArtifactKey) -> Out:
         """Clear the marks of `hand_over` for the versions of an artifact that are no longer here."""
-        held = {record.sequence for record in self._versions.held(key)}
-        gone = [sequence for marked, sequence in self._to_hand_over if marked == key and sequence not in held]
-        for sequence in gone:
-            del self._to_hand_over[key, sequence]
-        return [flag_rows.store_unsent_predecessor(key, sequence, is_held=False) for sequence in gone]
+        held_sequences = {record.sequence for record in self._versions.held(key)}
+        out: Out = []
+        for marked_key, sequence in list(self._to_hand_over):
+            if marked_key == key and sequence not in held_sequences:
+                del self._to_hand_over[key, sequence]
+                out.append(flag_rows.store_unsent_predecessor(key, sequence, is_held=False))
+        return out
 
-    def _held(self) -> list[tuple[Record, Record]]:
-        """Return (our copy, newest record) for each copy with data that the newest version may lack.
+    def _irreplaceable_copies(self) -> list[_OlderCopy]:
+        """Return our copies with data that the newest version may lack.
 
         Versions from before the artifact's last withdrawal or expiry are left out.
         """
         return [
-            (record, newest)
+            _OlderCopy(record, newest)
             for record, newest in self._guard.irreplaceable()
             if record.sequence > self._older_versions.ended_at(newest)
         ]
 
-    def _last_whole_saves(self) -> list[tuple[Record, Record]]:
-        """Return (our copy, newest record) for each older version that the last complete checkpoint needs.
+    def _last_whole_saves(self) -> list[_OlderCopy]:
+        """Return our copies of the older versions that the last complete checkpoint needs.
 
         A trainer overwrites `model` and `optimizer`, and vanishes when only `model` was sent. Only the
         previous `model` fits the surviving `optimizer`, so it needs copies. A receiver keeps it as a previous
         version (`history/undo_copies.py`).
         """
-        # `fallbacks` has the artifacts whose newest version no live member holds. Usually there are none.
-        previous = self._versions.previous_versions() if self._placement.fallbacks else ()
-        needed = filter(self._placement.is_of_last_whole_save, previous)
-        pairs = ((record, self._catalog.get(record.key)) for record in needed)
-        return [(record, newest) for record, newest in pairs if newest and not self._catalog.unlisted(newest)]
+        if not self._placement.fallbacks:
+            return []  # No artifact has lost its newest version, which is the usual case.
+        copies = []
+        for record in self._versions.previous_versions():
+            if not self._placement.is_of_last_whole_save(record):
+                continue
+            newest = self._catalog.get(record.key)
+            if newest is not None and not self._catalog.unlisted(newest):
+                copies.append(_OlderCopy(record, newest))
+        return copies
 
     def _failure_domains(self, record: Record) -> dict[object, None]:
         """Return the other failure domains that have a version's data. The author's copy is ignored.
@@ -216,42 +239,44 @@ class OlderVersionRepair:
         object storage, `BUCKET`, is one too.
         """
         answers = self._answers.get(entry_of(record), _Answers())
-        others = [*self._placement.extractors(record), *answers.covered]
-        peers = self._placement.living([*self._replica_map.holders(record), *others])
-        holders = filter(None, map(self._rules.candidate, peers))
-        domains: dict[object, None] = {node.place: None for node in holders if node.name != record.origin}
+        with_its_games = [*self._placement.extractors(record), *answers.covered_by]
+        domains: dict[object, None] = {}
+        for peer in self._placement.living([*self._replica_map.holders(record), *with_its_games]):
+            holder = self._rules.candidate(peer)
+            if holder is not None and holder.name != record.origin:
+                domains[holder.place] = None
         domains.pop(self._rules.myself().place, None)
-        return domains | ({BUCKET: None} if self._placement.bucket.serves(record) else {})
+        if self._placement.bucket.serves(record):
+            domains[BUCKET] = None
+        return domains
 
     def _copies_wanted(self, record: Record) -> int:
-        """Return how many other failure domains should hold a version. An author's copy does not count."""
-        is_ours_counted = record.origin != self._rules.myself().name
-        return max(1, self._rules.settings.copies_of(record.kind)) - is_ours_counted
+        """Return how many other failure domains should hold a version."""
+        total = max(1, self._rules.settings.copies_of(record.kind))
+        if record.origin == self._rules.myself().name:
+            return total  # An author's copy does not count.
+        return total - 1  # Ours is one of them.
 
     def _receivers(self, record: Record, newest: Record, now: float) -> list[Candidate]:
         """Return the members that could take a version and lack it, in the order in which they get offers."""
         answers = self._answers.get(entry_of(record), _Answers())
         domains = self._failure_domains(record)
-        found = [
-            node
-            for node in self._placement.receivers(newest)
-            if not self._replica_map.has_copy(node.peer, record)
-            if node.peer not in answers.covered and node.place not in domains
-            if now >= answers.declined.get((node.peer, _NEEDED), now)
-        ]
+        receivers = []
+        for node in self._placement.receivers(newest):
+            has_data = self._replica_map.has_copy(node.peer, record) or node.peer in answers.covered_by
+            if has_data or node.place in domains:
+                continue
+            if not answers.is_in_cooldown(node.peer, now, is_needed=True):
+                receivers.append(node)
 
-        def order(node: Candidate) -> tuple[bool, bool, bool, bool, float]:
+        def preference(node: Candidate) -> tuple[bool, bool, bool, bool, float]:
+            """Prefer a node whose copy is under way, then one that lasts, has room, and wants the data."""
             wants_data = selects(node, record)
-            is_under_way = answers.offered.get(node.peer, False)
-            return (
-                not is_under_way,
-                node.ephemeral,
-                node.crowded,
-                not wants_data,
-                -rendezvous(record.key.hash, node.peer, 1.0),
-            )
+            is_under_way = answers.last_offer_needed.get(node.peer, False)
+            tie_breaker = -rendezvous(record.key.hash, node.peer, 1.0)
+            return (not is_under_way, node.ephemeral, node.crowded, not wants_data, tie_breaker)
 
-        return sorted(found, key=order)
+        return sorted(receivers, key=preference)
 
     def _offer(self, record: Record, newest: Record, copies: int, now: float) -> Out:
         """Offer a version to enough nodes to reach `copies` other disks, and to every possible collector."""
@@ -262,10 +287,10 @@ class OlderVersionRepair:
             is_needed = len(domains) < copies and node.place not in domains
             might_collect = _is_database(record) and selects(node, record)
             if is_needed:
-                domains[node.place] = None
-            elif not might_collect or now < answers.declined.get((node.peer, _FOR_COLLECTOR), now):
+                domains[node.place] = None  # Assume that it accepts.
+            elif not might_collect or answers.is_in_cooldown(node.peer, now, is_needed=False):
                 continue
-            answers.offered[node.peer] = is_needed
+            answers.last_offer_needed[node.peer] = is_needed
             out += self._outbox.say(node.peer, EarlierOffer(record.packed, is_needed))
         return out
 
@@ -277,84 +302,117 @@ class OlderVersionRepair:
         the peer has no use for it, it is repeated only after `member_up`.
         """
         answers = self._answers.get(entry)
-        if answers is not None and code and peer in answers.offered:
-            if code == "present":
-                answers.covered[peer] = None
-            else:
-                is_needed = answers.offered[peer]
-                is_final = not is_needed and code in ("not_wanted", "expired")  # A full disk may get room.
-                answers.declined[peer, is_needed] = NEVER if is_final else now + _DECLINED
+        if answers is None or peer not in answers.last_offer_needed:
+            return
+        if not code:
+            return
+        if code == "present":
+            answers.covered_by[peer] = None
+            return
+        was_needed = answers.last_offer_needed[peer]
+        has_no_use = code in ("not_wanted", "expired")  # Unlike a full disk, that does not pass.
+        if has_no_use and not was_needed:
+            answers.declined_until[peer, was_needed] = NEVER
+        else:
+            answers.declined_until[peer, was_needed] = now + _DECLINE_COOLDOWN
 
     def member_up(self, peer: PeerId, now: float) -> None:
         """Forget the answers of a member: it may have a new disk, or collect games now."""
-        if self._offer_at != NEVER:
+        has_versions_to_offer = self._offer_at != NEVER
+        if has_versions_to_offer:
             self.changed(now)
         for answers in self._answers.values():
-            answers.covered.pop(peer, None)
-            answers.declined = {key: until for key, until in answers.declined.items() if key[0] != peer}
+            answers.forget(peer)
 
-    def _round(self, now: float) -> Out:
+    def _run_round(self, now: float) -> Out:
         """Offer the earlier versions for which we are responsible, and schedule the next round."""
-        held = self._held()
+        irreplaceable = self._irreplaceable_copies()
         last_saves = self._last_whole_saves()
-        entries = {entry_of(record) for record, _ in (*held, *last_saves)}
-        self._answers = {entry: answers for entry, answers in self._answers.items() if entry in entries}
-        self._offer_at = now + _INTERVAL if held or last_saves else NEVER
-        self._under_replicated = []
+        self._begin_round(irreplaceable + last_saves, now)
+
         out: Out = []
         separate = []  # earlier files of a name, which need copies of their own
         evictable = []  # earlier states of the current file, which `keep:` may have left on few nodes
         cleaned_up = []  # other earlier states of a database, which are offered only to collectors
-        for record, newest in held:
+        for copy in irreplaceable:
+            record, newest = copy
             out += self._report_fork(record, newest)
             is_earlier = record.sequence < newest.sequence
             if is_earlier and descent(record, newest).is_separate:
-                separate.append((record, newest))
+                separate.append(copy)
             elif (record.key, record.sequence) in self._to_hand_over:
                 out += self._advance_hand_over(record, newest, now)
             elif is_earlier and self._may_be_evicted(record):
-                evictable.append((record, newest))
+                evictable.append(copy)
             elif is_earlier and _is_database(record):
-                cleaned_up.append((record, newest))
-        offered = 0
-        for record, newest in (*last_saves, *separate, *evictable):
-            self._doubt_answers_after_loss(record)
-            if self._is_responsible_for(record):
-                self._under_replicated += self._shortage(record)
-                if offered < _MAX_OFFERS:
-                    # Do not replace a holder yet that may only be rebooting.
-                    copies = self._copies_wanted(record) - len(self._awaiting.holders_of_earlier(record))
-                    offers = self._offer(record, newest, copies, now)
-                    offered += bool(offers)
-                    out += offers
-        for record, _ in (*last_saves, *separate):
-            if is_replicated_when_old(record):
-                out += self._release_if_ours(record, now)
-        for record, newest in cleaned_up:
-            if offered < _MAX_OFFERS and self._is_responsible_for(record):
-                offers = self._offer(record, newest, 0, now)  # With 0 copies needed, only collectors accept.
-                offered += bool(offers)
-                out += offers
-        if offered == _MAX_OFFERS:
+                cleaned_up.append(copy)
+
+        out += self._offer_missing_copies(last_saves + separate + evictable, now)
+        for copy in last_saves + separate:
+            if is_replicated_when_old(copy.record):
+                out += self._release_if_ours(copy.record, now)
+        out += self._offer_to_collectors(cleaned_up, now)
+        if self._offers_left == 0:
             self._offer_at = now + _BACKLOG_INTERVAL
         return out
+
+    def _begin_round(self, copies: list[_OlderCopy], now: float) -> None:
+        """Forget all versions but these, reset what a round counts, and schedule the next one."""
+        entries = {entry_of(copy.record) for copy in copies}
+        self._answers = {entry: answers for entry, answers in self._answers.items() if entry in entries}
+        self._under_replicated = []
+        self._offers_left = _MAX_OFFERS
+        if copies:
+            self._offer_at = now + _ROUND_INTERVAL
+        else:
+            self._offer_at = NEVER
+
+    def _offer_missing_copies(self, copies: list[_OlderCopy], now: float) -> Out:
+        """Count and offer those of these versions for which we are responsible."""
+        out: Out = []
+        for copy in copies:
+            record = copy.record
+            self._doubt_answers_after_loss(record)
+            if not self._is_responsible_for(record):
+                continue
+            self._note_if_under_replicated(record)
+            if self._offers_left > 0:
+                # Do not replace a holder yet that may only be rebooting.
+                wanted = self._copies_wanted(record) - len(self._absent_holders.holders_of_earlier(record))
+                out += self._spend_offer(copy, now, copies_wanted=wanted)
+        return out
+
+    def _offer_to_collectors(self, copies: list[_OlderCopy], now: float) -> Out:
+        """Offer versions that need no further copy, so that only collectors accept them."""
+        out: Out = []
+        for copy in copies:
+            if self._offers_left > 0 and self._is_responsible_for(copy.record):
+                out += self._spend_offer(copy, now, copies_wanted=0)
+        return out
+
+    def _spend_offer(self, copy: _OlderCopy, now: float, *, copies_wanted: int) -> Out:
+        """Offer a version, and count it toward this round's limit if anything was sent."""
+        offers = self._offer(copy.record, copy.newest, copies_wanted, now)
+        if offers:
+            self._offers_left -= 1
+        return offers
 
     def _may_be_evicted(self, record: Record) -> bool:
         """Return whether members may have evicted a state of a growing file, relying on its other holders."""
         return KINDS[record.kind].live and bool(self._rules.census(record.kind).limiters)
 
     def _doubt_answers_after_loss(self, record: Record) -> None:
-        """Ask the peers again that had a version's games in other versions, if it has lost a holder.
+        """If a version has lost a holder, stop relying on the peers that had its games in other versions.
 
-        They may have evicted those since, and send no further answer by themselves.
+        They may have evicted those since, and send no further answer unless they get another offer.
         """
         answers = self._answers.get(entry_of(record))
         if answers is None:
             return
-        holders = len(self._placement.living(self._replica_map.holders(record)))
-        if holders < answers.holders and self._may_be_evicted(record):
-            answers.covered.clear()
-        answers.holders = holders
+        holder_count = len(self._placement.living(self._replica_map.holders(record)))
+        if holder_count < answers.holder_count and self._may_be_evicted(record):
+            answers.covered_by.clear()
+        answers.holder_count = holder_count
 
     def _report_fork(self, record: Record, newest: Record) -> Out:
         """Send the author our record if its newest version was made without knowledge of ours.
@@ -362,10 +420,13 @@ class OlderVersionRepair:
         The author's disk is restored from a backup at version 5, while we hold version 8. It then publishes
         another version 8. Our record shows it the conflict, so that it signs again with a higher number.
         """
-        if record.sequence != newest.sequence and descent(record, newest) is not Descent.FORKED:
+        is_fork = record.sequence == newest.sequence or descent(record, newest) is Descent.FORKED
+        if not is_fork:
             return []
         author = self._membership.peer_named(record.origin)
-        if author is None or author == self._me or author not in self._placement.living([author]):
+        if author is None or author == self._me:
+            return []
+        if not self._placement.living([author]):
             return []
         return self._outbox.say(author, Records((record.packed,)))
 
@@ -374,17 +435,14 @@ class OlderVersionRepair:
         holders = self._placement.living(self._replica_map.holders(record))
         return all(self._me <= peer for peer in holders)
 
-    def _shortage(self, record: Record) -> list[Short]:
-        """Return one row for `below` if a version has too few copies, and none otherwise.
-
-        The row's last two fields, quality and age, are not tracked for earlier versions.
-        """
-        domains = self._failure_domains(record)
+    def _note_if_under_replicated(self, record: Record) -> None:
+        """Add a version to `_under_replicated` if it has too few copies."""
+        copies = len(self._failure_domains(record))
         wanted = self._copies_wanted(record)
-        name = f"{record.key.text}@{record.sequence}"
-        return (
-            [Short(name, record.sequence, len(domains), wanted, None, 0.0)] if len(domains) < wanted else []
-        )
+        if copies < wanted:
+            name = f"{record.key.text}@{record.sequence}"
+            # Quality and age are not tracked for earlier versions.
+            self._under_replicated.append(Short(name, record.sequence, copies, wanted, quality=None, age=0.0))
 
     def below(self) -> list[Short]:
         """Return the earlier versions that were below their wanted number of copies in the last round."""
@@ -392,8 +450,9 @@ class OlderVersionRepair:
 
     def _release_if_ours(self, record: Record, now: float) -> Out:
         """Begin to remove our snapshot of a file that our program has recreated, once others hold it."""
-        is_unused = self._versions.is_ours(record) and not self._versions.is_leased(record)
-        if not is_unused or len(self._failure_domains(record)) < self._copies_wanted(record):
+        if not self._versions.is_ours(record) or self._versions.is_leased(record):
+            return []
+        if len(self._failure_domains(record)) < self._copies_wanted(record):
             return []
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its file was begun again")
         return self._eviction.release(removal, now)
@@ -407,8 +466,10 @@ class OlderVersionRepair:
     def _why_removed(self, record: Record) -> int | None:
         """Return `_EVICTED` or `_REDUNDANT` if we once held this version and removed it; otherwise None."""
         reasons = self._removal_reasons.get(record.key, {})
-        # Older releases stored no hash.
-        return reasons.get(_removal_key(record)) or reasons.get(str(record.sequence))
+        reason = reasons.get(_removal_key(record))
+        if reason:
+            return reason
+        return reasons.get(str(record.sequence))  # Older releases stored no hash.
 
     def is_covered(self, record: Record) -> bool:
         """Return whether we hold a version, or its games in another one."""
@@ -429,18 +490,28 @@ class OlderVersionRepair:
         newest = self._catalog.get(record.key)
         if newest is None or newest.sequence <= record.sequence:
             return [], False
-        if self.is_covered(record):
-            # A sender that is shutting down relies on "present" as a copy. So decline if we are leaving too.
-            code = "status" if self._rules.is_leaving else "present"
-        elif record.sequence <= self._older_versions.ended_at(newest) or self._endings.is_outlived(record):
-            code = "expired"  # The name was unlisted since, or this earlier file has passed its lifetime.
-        elif is_needed or (self._rules.settings.collects and self.wants(record)):
-            code = refusal
-        else:
-            code = "not_wanted"
-        if not code:
+        code = self._answer_code(record, newest, is_needed, refusal)
+        is_accepted = not code
+        if is_accepted:
             put_newest(self._unverified, record, None, _MAX_PENDING)
-        return self._outbox.say(sender, OfferAnswered(entry_of(record), code)), not code
+        answer = self._outbox.say(sender, OfferAnswered(entry_of(record), code))
+        return answer, is_accepted
+
+    def _answer_code(self, record: Record, newest: Record, is_needed: bool, refusal: str) -> str:
+        """Return the code of our answer to an offer of `record`; empty to accept it."""
+        if self.is_covered(record):
+            if self._rules.is_leaving:
+                return "status"  # Decline: a sender that is shutting down would rely on "present" as a copy.
+            return "present"
+        if record.sequence <= self._older_versions.ended_at(newest):
+            return "expired"  # The name was unlisted since.
+        if self._endings.is_outlived(record):
+            return "expired"  # This earlier file has passed its lifetime.
+        if is_needed:
+            return refusal
+        if self._rules.settings.collects and self.wants(record):
+            return refusal
+        return "not_wanted"
 
     def awaits(self, record: Record) -> bool:
         """Return whether we have accepted an offer of this record, and wait for its signature check."""
@@ -451,78 +522,91 @@ class OlderVersionRepair:
         if record not in self._unverified:
             return []
         del self._unverified[record]
-        may_fetch = self._catalog.unlisted(record) in (Unlisted.NO, Unlisted.EXPIRED)
-        return self.fetch(record, now) if may_fetch else []
+        if self._catalog.unlisted(record) not in (Unlisted.NO, Unlisted.EXPIRED):
+            return []
+        return self.fetch(record, now)
 
     def fetch(self, record: Record, now: float) -> Out:
         """Download an earlier version, after those that wait already, and keep it as a predecessor."""
         if self.is_covered(record):
             return []
-        queue = self._fetching.setdefault(record.key, _Queue(now + _GIVE_UP))
+        queue = self._fetching.setdefault(record.key, _Queue(now + _FETCH_TIMEOUT))
         if len(queue.records) < _MAX_PENDING:
             queue.records[record] = None
         if queue.first == record:
-            queue.until = now + _GIVE_UP
+            queue.give_up_at = now + _FETCH_TIMEOUT
             self._renew_at = now
         return []
 
     def give_up(self, record: Record, now: float) -> None:
         """Stop waiting for a version whose source has gone, unless it is arriving from another."""
         queue = self._fetching.get(record.key)
-        if queue is not None and queue.first == record:
-            queue.until = self._renew_at = now
-        elif queue is not None:
+        if queue is None:
+            return
+        if queue.first == record:
+            queue.give_up_at = now  # `_skip_finished` extends this if the download is making progress.
+            self._renew_at = now
+        else:
             queue.records.pop(record, None)
 
     def arrived(self, record: Record, now: float) -> None:
         """Handle a complete version: the artifact's next download can begin."""
-        if (queue := self._fetching.get(record.key)) is not None:
-            self._renew_at = now
-            if queue.first == record and not is_replicated_when_old(record):
-                # Stop requesting this model. If `versions: N` no longer includes it, it is dropped on
-                # arrival, and would seem to be still missing.
-                queue.until = now
+        queue = self._fetching.get(record.key)
+        if queue is None:
+            return
+        self._renew_at = now
+        if queue.first == record and not is_replicated_when_old(record):
+            # Stop requesting this model. If `versions: N` no longer includes it, it is dropped on arrival,
+            # and would seem to be still missing.
+            queue.give_up_at = now
 
     def waiting(self) -> int:
         """Return how many earlier versions wait behind another."""
         return sum(len(queue.records) - 1 for queue in self._fetching.values())
 
-    def _renew(self, now: float) -> Out:
+    def _renew_requests(self, now: float) -> Out:
         """Request the first unfinished version of each queue again, since such a request soon lapses."""
         out: Out = []
         for key, queue in list(self._fetching.items()):
             out += self._skip_finished(queue, now)
-            if not queue.records:
+            if queue.records:
+                out += self._request_download(queue.first, now)
+            else:
                 del self._fetching[key]
-                continue
-            record = queue.first
-            self._versions.expect_predecessor(record, is_replicated_when_old(record))
-            if self._gives_way(record):
-                continue
-            if is_replicated_when_old(record) and record != self._catalog.get(key):
-                # A lease keeps an older version for a while, so that it is not dropped as soon as it arrives.
-                self._versions.lease(record, now, is_requested=False)
-            out += self._older_versions.fetch(record, now, lease=False)
-        self._renew_at = now + _RENEW if self._fetching else NEVER
+        if self._fetching:
+            self._renew_at = now + _RENEW_INTERVAL
+        else:
+            self._renew_at = NEVER
         return out
+
+    def _request_download(self, record: Record, now: float) -> Out:
+        """Prepare to keep an earlier version, and request it unless it must wait for a newer one."""
+        will_be_predecessor = is_replicated_when_old(record)
+        self._versions.expect_predecessor(record, is_expected=will_be_predecessor)
+        if self._waits_for_newer(record):
+            return []
+        if will_be_predecessor and record != self._catalog.get(record.key):
+            # A lease keeps an older version for a while, so that it is not dropped as soon as it arrives.
+            self._versions.lease(record, now, is_requested=False)
+        return self._older_versions.fetch(record, now, lease=False)
 
     def _skip_finished(self, queue: _Queue, now: float) -> Out:
         """Remove the versions from the head of a queue that have arrived, timed out or been unlisted."""
         out: Out = []
         for record in list(queue.records):
             if self._transfer.is_progressing(record, now):
-                queue.until = now + _GIVE_UP
+                queue.give_up_at = now + _FETCH_TIMEOUT
             is_wanted = not self.is_covered(record) and not self._catalog.is_unlisted(record.key)
-            if is_wanted and now < queue.until:
+            if is_wanted and now < queue.give_up_at:
                 break
             del queue.records[record]
-            queue.until = now + _GIVE_UP
+            queue.give_up_at = now + _FETCH_TIMEOUT
             self._versions.expect_predecessor(record, is_expected=False)
             if self._transfer.wanted(record.key) == record:
                 out += self._transfer.unwant(record.key, now)
         return out
 
-    def _gives_way(self, record: Record) -> bool:
+    def _waits_for_newer(self, record: Record) -> bool:
         """Return whether the download of this earlier version must wait for that of a newer one.
 
         An artifact has one download at a time. The newest version of a model comes first if we want it, lack
@@ -530,9 +614,12 @@ class OlderVersionRepair:
         """
         key = record.key
         newest = self._catalog.get(key)
-        if self._placement.held_sequence(key) == record.sequence:
+        held_sequence = self._placement.held_sequence(key)
+        if held_sequence == record.sequence:
             return True  # It would overwrite our newest copy, which has the same sequence.
-        if newest is None or KINDS[key.kind].live or self._placement.held_sequence(key) >= newest.sequence:
+        if newest is None or KINDS[key.kind].live:
+            return False
+        if held_sequence >= newest.sequence:
             return False
         is_newest_available = self._placement.current(newest) == newest
         return is_newest_available and bool(self._rules.wanting(newest))
@@ -540,53 +627,68 @@ class OlderVersionRepair:
     def removed(self, removal: RemoveCopy) -> Out:
         """Handle the removal of a copy: end its hand-over, and remember why it was removed."""
         key = removal.record.key
-        out = self._doubt_redundancy(key) if removal.cause is Cause.KEEP else []
-        return out + self._end_hand_overs(key) + self._remember(removal)
+        out: Out = []
+        if removal.cause is Cause.KEEP:
+            out += self._doubt_redundancy(key)
+        out += self._end_hand_overs(key)
+        out += self._remember_removal(removal)
+        return out
 
     def _doubt_redundancy(self, key: ArtifactKey) -> Out:
         """Stop claiming the games of redundant versions: the copy that was evicted may have had them."""
         reasons = self._removal_reasons.get(key, {})
-        redundant = [version for version, why in reasons.items() if why == _REDUNDANT]
-        reasons.update(dict.fromkeys(redundant, _EVICTED))
-        return [flag_rows.store_removed(key, version, _EVICTED) for version in redundant]
+        out: Out = []
+        for version, reason in reasons.items():
+            if reason == _REDUNDANT:
+                reasons[version] = _EVICTED
+                out.append(flag_rows.store_removed(key, version, _EVICTED))
+        return out
 
-    def _remember(self, removal: RemoveCopy) -> Out:
+    def _remember_removal(self, removal: RemoveCopy) -> Out:
         """Persist why we removed an earlier version, so that it is not fetched again."""
         record = removal.record
         newest = self._catalog.get(record.key)
-        if newest is None or self._catalog.unlisted(newest) or not is_replicated_when_old(record):
+        if newest is None or self._catalog.unlisted(newest):
             return []
-        is_redundant = removal.cause is Cause.REDUNDANT
-        is_contained = descent(record, newest) is Descent.CONTINUES and not deleted_between(record, newest)
-        if is_contained and not is_redundant:
+        if not is_replicated_when_old(record):
             return []
-        why = _REDUNDANT if is_redundant else _EVICTED
+        if removal.cause is Cause.REDUNDANT:
+            reason = _REDUNDANT
+        elif descent(record, newest) is Descent.CONTINUES and not deleted_between(record, newest):
+            return []  # The newest version has all its data.
+        else:
+            reason = _EVICTED
+        version = _removal_key(record)
         reasons = self._removal_reasons.setdefault(record.key, {})
-        reasons[_removal_key(record)] = why
-        oldest = [next(iter(reasons))] if len(reasons) > _MAX_PENDING else []
-        return [
-            flag_rows.store_removed(record.key, _removal_key(record), why),
-            *self._forget(record.key, oldest),
-        ]
+        reasons[version] = reason
+        out: Out = [flag_rows.store_removed(record.key, version, reason)]
+        if len(reasons) > _MAX_PENDING:
+            oldest = next(iter(reasons))
+            out += self._forget_removals(record.key, [oldest])
+        return out
 
     def ended(self, key: ArtifactKey) -> Out:
         """Forget an artifact that is no longer listed."""
-        out = self._forget(key, list(self._removal_reasons.get(key, ())))
+        out = self._forget_removals(key, list(self._removal_reasons.get(key, ())))
         self._removal_reasons.pop(key, None)
         return out
 
-    def _forget(self, key: ArtifactKey, versions: list[str]) -> Out:
-        """Forget that we removed these versions. Storing the reason 0 deletes the persisted flag."""
+    def _forget_removals(self, key: ArtifactKey, versions: list[str]) -> Out:
+        """Forget that we removed these versions, each given by its `_removal_key`."""
         for version in versions:
             del self._removal_reasons[key][version]
-        return [flag_rows.store_removed(key, version, reason=0) for version in versions]
+        return [flag_rows.store_removed(key, version, _FORGOTTEN) for version in versions]
 
     # --- time -------------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
         """Make the offers that are due, and keep downloads going."""
-        out = self._renew(now) if now >= self._renew_at else []
-        return out + (self._round(now) if now >= self._offer_at else [])
+        out: Out = []
+        if now >= self._renew_at:
+            out += self._renew_requests(now)
+        if now >= self._offer_at:
+            out += self._run_round(now)
+        return out
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

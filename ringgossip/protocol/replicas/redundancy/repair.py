@@ -1,22 +1,22 @@
 """Get more copies made of the under-replicated versions that this peer holds.
 
-A holder dies, and a model has one copy too few. `Repair` notices that in its next *cycle*, a periodic scan of
-our copies. It sends *offers*, which invite peers to download the version, and raises an alarm if the shortage
+A holder dies, and a model has one copy too few. `Repair` notices that in its next cycle, a periodic scan of
+our copies. It sends offers, which invite peers to download the version, and raises an alarm if the shortage
 lasts. `Pushes` only reports whether a new version has reached its first recipients.
 
-A node repairs the artifacts that it published. If that *author* is gone, or no longer has the version, the
+A node repairs the artifacts that it published. If that author is gone, or no longer has the version, the
 living holder with the lowest peer id takes over, so exactly one node is responsible.
 
-Offers normally go to the *chosen holders*: the nodes that the placement rules select for a version. Each kind
-of artifact has a *plan*, set by its replication strategy, with three numbers:
+Offers normally go to the holders that the placement rules have chosen for a version. Each kind of artifact
+has a `Plan`, set by its replication strategy, with three numbers:
 
 - `interval`: the seconds until a version that still lacks copies is offered again.
 - `fanout`: how many chosen holders get each of those offers.
-- `copies`: how many copies are *urgent* (write-through). Those are requested as soon as a version is
+- `copies`: how many copies are urgent (write-through). Those are requested as soon as a version is
   published, from any eligible peer. A spot instance needs that, because it may vanish at any moment.
 
-An *awaited* holder is offline, but expected back (`absent_holders.py`). Its copy is listed as missing, but causes
-no offer and no alarm unless it is urgent.
+An awaited holder is offline, but expected back (`absent_holders.py`). Its copy is listed as missing, but
+causes no offer and no alarm unless it is urgent.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -49,7 +49,11 @@ from ringgossip.strategies import Plan
 MAX_WORST = 10  # versions that a `Shortage` names
 _SLICE = 250  # see `_select_for_cycle`
 _MAX_OFFERS_PER_CYCLE = 200
-_ONLY_HERE = 600.0  # seconds without another copy until our own artifact degrades the health verdict
+_DEFAULT_INTERVAL = 60.0  # seconds between cycles if no plan has an interval
+# The pause between two cycles is 90 to 100 % of the interval, so that peers do not scan in lockstep.
+_MIN_PAUSE_SHARE = 0.9
+_JITTER_SHARE = 0.1
+_ONLY_COPY_TIMEOUT = 600.0  # seconds without another copy until our own artifact degrades the health verdict
 # Cycles until a version is offered beyond its chosen holders. An estimate: longer than a restart, shorter
 # than an operator's reaction to the alarm.
 _OUT_OF_REACH_ALONE = 0.5  # if ours is the only copy
@@ -75,6 +79,17 @@ class _Item:
         """Since when repair should have been making copies."""
         return max(self.since, self.awaited_at)
 
+    def update(self, record: Record, copies: int, now: float) -> None:
+        """Store a new count. If `record` is a new version, it inherits how long the shortage has lasted."""
+        if self.copies > 0:
+            self.copied_at = now  # It had a copy until this count.
+        self.copies = copies
+        if self.record != record:
+            self.record = record
+            self.quality = quality_of(record)
+            self.tried = {}
+            self.offered_at = -NEVER
+
 
 class Shortage(NamedTuple):
     """A summary of the under-replicated versions."""
@@ -90,7 +105,7 @@ class Repair:
     def __init__(self, context: Context, *, due_at_backups: Callable[[Record, float], Record]) -> None:
         """`due_at_backups` returns the version that backup holders should have by now, given the newest.
 
-        A *backup holder* has no use for an artifact, and keeps it only so that there are enough copies.
+        A backup holder has no use for an artifact, and keeps it only so that there are enough copies.
         """
         self._due_at_backups = due_at_backups
         self._settings = context.settings.replicas
@@ -104,18 +119,19 @@ class Repair:
         # artifact is an item, and only those with the fewest copies matter.
         self._by_copies: dict[tuple[str, int], dict[ArtifactKey, _Item]] = {}
         self._held_count = context.inventory.count
-        self._covered: list[Record] | None = None  # the versions that this cycle scans; None for all
-        self._uncovered: list[Record] = []  # the versions that later cycles will scan, `_SLICE` at a time
-        self._changed: dict[ArtifactKey, None] = {}  # those whose holders changed since this cycle began
+        self._cycle_versions: list[Record] | None = None  # what this cycle scans; None for all versions
+        self._left_for_later_cycles: list[Record] = []  # Each cycle takes `_SLICE` of them.
+        self._changed: dict[ArtifactKey, None] = {}  # artifacts whose holders changed since this cycle began
         # With very many items, these two cache the results of `shortage` and `longest_shortage` for a while.
-        self._worst = Survey[tuple[list[_Item], float]]()
-        self._overdue = Survey[float]()
+        self._worst_cache = Survey[tuple[list[_Item], float]]()
+        self._overdue_since_cache = Survey[float]()
         self._alarmed: dict[str, int] = {}  # kind -> the number of copies that clears the alarm
-        self._scan: Iterator[Record] | None = None
-        # Versions with no copy outside their author's zone -> 0 in the first cycle, then 1 + offers made.
+        self._scan: Iterator[Record] | None = None  # the rest of this cycle; None between cycles
+        # Versions with no copy outside their author's zone -> the number of their next offer, from 1.
+        # It is 0 in the cycle that finds them, which makes no offer yet.
         self._confined: dict[Record, int] = {}
         self._confined_before: dict[Record, int] = {}  # the same for the previous cycle
-        self._ours: dict[str, Record] = {}  # kind -> one of our own versions
+        self._own_sample_by_kind: dict[str, Record] = {}
         self._scan_at = context.started_at + context.settings.replicas.first_offers
 
     # --- inputs -----------------------------------------------------------------------------------
@@ -128,8 +144,10 @@ class Repair:
         item = self._recount(record, now)
         if item is None:
             return []
-        missing = self._rules.plan(record.kind).copies - item.copies
-        return self._placement.offer(record, missing, item.tried, insist=True) if missing > 0 else []
+        missing_urgent = self._rules.plan(record.kind).copies - item.copies
+        if missing_urgent <= 0:
+            return []
+        return self._placement.offer(record, missing_urgent, item.tried, insist=True)
 
     def copied(self, key: ArtifactKey, now: float) -> Out:
         """Handle a peer's confirmation of a copy."""
@@ -148,7 +166,8 @@ class Repair:
 
     def gone(self, key: ArtifactKey) -> None:
         """Stop tracking an artifact that we no longer hold, or that is no longer listed."""
-        if (item := self._items.pop(key, None)) is not None:
+        item = self._items.pop(key, None)
+        if item is not None:
             del self._by_copies[key.kind, item.copies][key]
 
     def holders_changed(self, key: ArtifactKey) -> None:
@@ -160,35 +179,40 @@ class Repair:
 
         Returns its item; None if it has enough copies, or if this peer is not responsible for it.
         """
-        placement, key = self._placement, record.key
         if record.signer == self._rules.me:
-            self._ours[record.kind] = record
-        item = self._items.get(key)
-        if not placement.is_responsible_for(record) or self._has_author_moved_on(record):
-            self.gone(key)
+            self._own_sample_by_kind[record.kind] = record
+        if not self._placement.is_responsible_for(record) or self._has_author_moved_on(record):
+            self.gone(record.key)
             return None
-        copies = placement.copies(record)
+        copies = self._count_copies(record, now)
+        if copies >= self._placement.wanted(record):
+            self.gone(record.key)
+            return None
+        return self._track(record, copies, now)
+
+    def _count_copies(self, record: Record, now: float) -> int:
+        """Return how many copies of a version count toward its target."""
+        copies = self._placement.copies(record)
         due = self._due_at_backups(record, now)
         if due is not record and copies >= self._rules.plan(record.kind).copies:
             # Backup holders get a growing database only in batches, so they often lack its newest version.
             # Once the urgent copies exist, count the older version that they should have by now.
-            copies = placement.copies(due)
-        if copies >= placement.wanted(record):
-            self.gone(key)
-            return None
-        if item is not None:
-            if item.copies:
-                item.copied_at = now
-            del self._by_copies[key.kind, item.copies][key]
-            item.copies = copies
+            return self._placement.copies(due)
+        return copies
+
+    def _track(self, record: Record, copies: int, now: float) -> _Item:
+        """Create or update the item of an under-replicated version, and return it."""
+        key = record.key
+        item = self._items.get(key)
         if item is None:
-            item = self._items[key] = _Item(record, now, copies, quality_of(record), copied_at=now)
-        elif item.record != record:
-            # A new version of an under-replicated artifact inherits how long that has lasted.
-            item.record, item.quality = record, quality_of(record)
-            item.tried, item.offered_at = {}, -NEVER
-        self._by_copies.setdefault((key.kind, copies), {})[key] = item
-        item.is_awaited = not self._copies_to_make(item)
+            item = _Item(record, since=now, copies=copies, quality=quality_of(record), copied_at=now)
+            self._items[key] = item
+        else:
+            del self._by_copies[key.kind, item.copies][key]
+            item.update(record, copies, now)
+        group = self._by_copies.setdefault((key.kind, copies), {})
+        group[key] = item
+        item.is_awaited = self._copies_to_make(item) == 0
         if item.is_awaited:
             item.awaited_at = now
         return item
@@ -198,10 +222,12 @@ class Repair:
 
         The copies of awaited holders are not replaced, unless the version then lacks urgent copies.
         """
-        record, placement = item.record, self._placement
-        wanted = placement.wanted(record)
+        record = item.record
+        wanted = self._placement.wanted(record)
         urgent = min(wanted, self._rules.plan(record.kind).copies)
-        return max(0, max(urgent, wanted - placement.awaited_copies(record)) - item.copies)
+        not_awaited = wanted - self._placement.awaited_copies(record)
+        wanted_now = max(urgent, not_awaited)
+        return max(0, wanted_now - item.copies)
 
     def _has_author_moved_on(self, record: Record) -> bool:
         """Return whether a growing file's author is alive, and holds this version or a later one.
@@ -211,9 +237,10 @@ class Repair:
         look as if the author had dropped the newest version, and we would repair it needlessly.
         """
         is_growing_file = KINDS[record.kind].live
-        # An artifact is in `fallbacks` if its newest version is known to have no living holder.
-        if not is_growing_file or record.key in self._placement.fallbacks:
+        if not is_growing_file:
             return False
+        if record.key in self._placement.fallbacks:
+            return False  # Its newest version is known to have no living holder.
         return record.signer in self._placement.living(self._placement.confirmed(record))
 
     # --- the cycle --------------------------------------------------------------------------------
@@ -223,21 +250,36 @@ class Repair:
         if now < self._scan_at:
             return []
         if self._scan is None:
-            self._covered = self._select_for_cycle()
-            self._scan = iter(self._versions.all_visible() if self._covered is None else self._covered)
+            self._scan = self._begin_cycle()
         for _ in range(self._settings.scan_batch):
             record = next(self._scan, None)
             if record is None:
-                # Jitter, so that peers that started together do not scan in lockstep.
-                self._scan, self._scan_at = None, now + self._interval() * (0.9 + 0.1 * self._rng.random())
-                # A drain, which hands our data over before a shutdown, sends its own offers.
-                again = [] if self._placement.draining else self._offer_again(now)
-                return again + self._offer_outside() + self._alarm(now)
+                return self._end_cycle(now)
             self._recount(record, now)
-            if self._placement.outside_receivers(record):
+            if self._placement.outside_receivers(record):  # It needs a copy outside its author's zone.
                 self._confined[record] = self._confined_before.get(record, 0)
         self._scan_at = now + self._settings.scan_pause
         return []
+
+    def _begin_cycle(self) -> Iterator[Record]:
+        """Select the versions of a new cycle, and return an iterator over them."""
+        self._cycle_versions = self._select_for_cycle()
+        if self._cycle_versions is None:
+            return iter(self._versions.all_visible())
+        return iter(self._cycle_versions)
+
+    def _end_cycle(self, now: float) -> Out:
+        """Schedule the next cycle, and return the offers and alarms of this one."""
+        self._scan = None
+        pause = self._cycle_interval() * (_MIN_PAUSE_SHARE + _JITTER_SHARE * self._rng.random())
+        self._scan_at = now + pause
+        out: Out = []
+        # A drain, which hands our data over before a shutdown, sends its own offers.
+        if not self._placement.draining:
+            out += self._offer_again(now)
+        out += self._offer_outside_zone()
+        out += self._update_alarms(now)
+        return out
 
     def _select_for_cycle(self) -> list[Record] | None:
         """Select the versions that the next cycle scans; return None for all.
@@ -248,83 +290,113 @@ class Repair:
         - those with no copy outside their author's zone, and some of the others that lack copies;
         - those whose holders have changed since the last cycle.
         """
-        changed, self._changed = self._changed, {}
-        if not rest_after(self._held_count()):
-            self._uncovered = []
+        keys = self._changed
+        self._changed = {}
+        holds_few = rest_after(self._held_count()) == 0
+        if holds_few:
+            self._left_for_later_cycles = []
             return None
-        self._uncovered = self._uncovered or self._versions.all_visible()
-        records = [*self._uncovered[-_SLICE:], *self._confined_before]
-        del self._uncovered[-_SLICE:]
-        for kind in KINDS:
-            for group in self._groups_below(kind, self._expected(kind)):
-                # Take from both ends: the first items were counted longest ago, and the last ones have
-                # just had a new version.
-                items = (*islice(group.values(), _SLICE), *islice(reversed(group.values()), _SLICE // 4))
-                records += (item.record for item in items)
-        keys = changed | dict.fromkeys(record.key for record in records)
-        return list(filter(None, map(self._versions.visible, keys)))
+        for record in (*self._take_next_slice(), *self._confined_before, *self._sample_under_replicated()):
+            keys[record.key] = None
+        visible = (self._versions.visible(key) for key in keys)
+        return [record for record in visible if record is not None]
 
-    def _interval(self) -> float:
-        """Return the shortest cycle of our plans, or 60 s if no plan has one."""
-        least = min(self._rules.plan(kind).interval for kind in KINDS)
-        return least if least < NEVER else 60.0
+    def _take_next_slice(self) -> list[Record]:
+        """Return the next `_SLICE` of our versions, and start over once all have had their turn."""
+        if not self._left_for_later_cycles:
+            self._left_for_later_cycles = self._versions.all_visible()
+        records = self._left_for_later_cycles[-_SLICE:]
+        del self._left_for_later_cycles[-_SLICE:]
+        return records
+
+    def _sample_under_replicated(self) -> list[Record]:
+        """Return a bounded number of the versions that lack a copy which the cluster could hold."""
+        items: list[_Item] = []
+        for kind in KINDS:
+            for group in self._groups_below(kind, self._possible_copies(kind)):
+                items += islice(group.values(), _SLICE)  # These were counted longest ago.
+                items += islice(reversed(group.values()), _SLICE // 4)  # These have just had a new version.
+        return [item.record for item in items]
+
+    def _cycle_interval(self) -> float:
+        """Return the seconds between cycles: the shortest interval of our plans."""
+        shortest = min(self._rules.plan(kind).interval for kind in KINDS)
+        return shortest if shortest < NEVER else _DEFAULT_INTERVAL
+
+    def _items_of_cycle(self) -> Iterable[_Item]:
+        """Return the under-replicated versions among those that this cycle has scanned."""
+        if self._cycle_versions is None:
+            return self._items.values()
+        return [self._items[record.key] for record in self._cycle_versions if record.key in self._items]
 
     def _offer_again(self, now: float) -> Out:
-        """Offer this cycle's under-replicated versions, the most endangered first, each once per interval.
+        """Offer this cycle's under-replicated versions, the most endangered first, each once per interval."""
+        out: Out = []
+        offered = 0
+        for item in _most_endangered_first(self._items_of_cycle(), now):
+            plan = self._rules.plan(item.record.kind)
+            if offered >= _MAX_OFFERS_PER_CYCLE or plan.interval == NEVER:
+                continue
+            was_just_offered = now < item.offered_at + _MIN_PAUSE_SHARE * plan.interval
+            if was_just_offered:
+                continue
+            missing = self._copies_to_make(item)
+            if missing > 0:
+                out += self._offer(item, plan, missing, now)
+                offered += 1
+        return out
+
+    def _offer(self, item: _Item, plan: Plan, missing: int, now: float) -> Out:
+        """Offer a version that lacks `missing` copies.
 
         The offers go to the chosen holders. They go to other peers too (`insist`) if the chosen ones seem
         unreachable, or if urgent copies are missing.
         """
-        out: Out = []
-        offered = 0
-        keys = self._items if self._covered is None else (record.key for record in self._covered)
-        for item in _in_order(filter(None, map(self._items.get, keys)), now):
-            plan = self._rules.plan(item.record.kind)
-            if offered >= _MAX_OFFERS_PER_CYCLE or plan.interval == NEVER:
-                continue
-            if now < item.offered_at + 0.9 * plan.interval or not (missing := self._copies_to_make(item)):
-                continue
-            offered += 1
-            item.tried.clear()
-            item.offered_at = now
-            urgent = plan.copies - item.copies
-            if self._out_of_reach(item, plan, now):
-                out += self._placement.offer(item.record, missing, item.tried, insist=True, linked=True)
-            elif urgent > 0:
-                out += self._placement.offer(item.record, urgent, item.tried, insist=True)
-            elif self._rules.census(item.record.kind).limiters:
-                # Any further copy of a version beyond `keep:` would be evicted again.
-                out += self._placement.offer(item.record, missing, item.tried, insist=False)
-            else:
-                out += self._placement.offer(item.record, max(1, plan.fanout), item.tried, insist=False)
-        return out
+        item.tried.clear()
+        item.offered_at = now
+        if self._chosen_holders_seem_unreachable(item, plan, now):
+            return self._placement.offer(item.record, missing, item.tried, insist=True, linked=True)
+        missing_urgent = plan.copies - item.copies
+        if missing_urgent > 0:
+            return self._placement.offer(item.record, missing_urgent, item.tried, insist=True)
+        if self._rules.census(item.record.kind).limiters:
+            # Any further copy of a version beyond `keep:` would be evicted again.
+            return self._placement.offer(item.record, missing, item.tried, insist=False)
+        return self._placement.offer(item.record, max(1, plan.fanout), item.tried, insist=False)
 
-    def _offer_outside(self) -> Out:
+    def _offer_outside_zone(self) -> Out:
         """Offer the versions that have lacked a copy outside their author's zone for a cycle.
 
-        A *zone* is a group of nodes that may fail together. The chosen holder in another zone usually
+        A zone is a group of nodes that may fail together. The chosen holder in another zone usually
         downloads a version unasked. If it has not, perhaps because of its `keep:` limits, it gets an offer.
         After two offers, any node outside the zone may get the next, unless that node is ephemeral.
         """
-        confined, self._confined = self._confined, {}
-        idle = (record for record, cycles in confined.items() if cycles)
-        idle = (record for record in idle if not self._serving.is_pulled(record.root))
-        out: Out = []
+        offer_numbers = self._confined
+        self._confined = {}
+        due = []
+        for record, number in offer_numbers.items():
+            if number == 0:
+                offer_numbers[record] = 1  # Its first offer is due in the next cycle.
+            elif not self._serving.is_pulled(record.root):
+                due.append(record)
         # The least offered first, so that versions that are always declined do not hold up the others.
-        for record in sorted(idle, key=confined.__getitem__)[:_MAX_OFFERS_PER_CYCLE]:
-            out += self._placement.offer_outside(record, insist=confined[record] > _OUT_OF_REACH)
-            confined[record] += 1
-        self._confined_before = {record: max(1, cycles) for record, cycles in confined.items()}
+        due.sort(key=lambda record: offer_numbers[record])
+        out: Out = []
+        for record in due[:_MAX_OFFERS_PER_CYCLE]:
+            out += self._placement.offer_outside(record, insist=offer_numbers[record] > _OUT_OF_REACH)
+            offer_numbers[record] += 1
+        self._confined_before = offer_numbers
         return out
 
-    def _out_of_reach(self, item: _Item, plan: Plan, now: float) -> bool:
+    def _chosen_holders_seem_unreachable(self, item: _Item, plan: Plan, now: float) -> bool:
         """Return whether the chosen holders seem unable to download this version.
 
         Two peers that both cannot accept connections never link. We suspect that if the shortage lasts while
         no peer is downloading. The caller then offers the version to any eligible linked peer, from which the
         chosen holders can download it.
         """
-        timeout = plan.interval * (_OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE)
+        cycles = _OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE
+        timeout = plan.interval * cycles
         # Check every version that we hold. A peer's first download of a database stays with the version that
         # it began with, even if many newer ones are published meanwhile.
         held = self._versions.claims(item.record.key)
@@ -333,99 +405,146 @@ class Repair:
 
     # --- the alarm -------------------------------------------------------------------------------------
 
-    def _alarm(self, now: float) -> Out:
+    def _update_alarms(self, now: float) -> Out:
         """Emit `CopiesMissing` once for each kind that has lacked copies for `alarm_after` cycles.
 
-        `CopiesComplete` follows when the shortage is over. A version with `_expected` copies raises no alarm,
-        even if its target is higher: the cluster is too small for more.
+        `CopiesComplete` follows when the shortage is over. A version that has all `_possible_copies` raises
+        no alarm, even if its target is higher: the cluster is too small for more.
         """
         out: Out = []
-        timeout = self._settings.alarm_after * self._interval()
+        timeout = self._settings.alarm_after * self._cycle_interval()
         for kind in KINDS:
-            expected = self._expected(kind)
+            possible = self._possible_copies(kind)
             if kind in self._alarmed:
-                self._alarmed[kind] = expected
+                self._alarmed[kind] = possible
                 out += self._clear_alarm(kind)
                 continue
-            ages = [now - item.overdue_since for item in self._short(kind, expected)]
+            ages = [now - item.overdue_since for item in self._items_to_repair(kind, possible)]
             if ages and max(ages) >= timeout:
                 out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))
-                self._alarmed[kind] = expected
+                self._alarmed[kind] = possible
         return out
 
     def problems(self, now: float) -> list[Problem]:
         """Return our artifacts that have no other copy, and the targets that the cluster cannot meet."""
-        found = []
-        if alone := self.only_here(now):
-            longest_alone, seconds = alone[0]
-            artifact = longest_alone.key.text
-            what = f"{artifact} and {len(alone) - 1} more have" if alone[1:] else f"{artifact} has"
-            text = f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one"
-            found.append(
-                problem("no_other_copy", text, f"`ringgossip explain {quoted(artifact)} NODE` says why")
-            )
-        samples = {
-            kind: next(reversed(group.values())).record
-            for (kind, _), group in self._by_copies.items()
-            if group
-        }
-        wanted = self._placement.wanted
-        if kinds := [kind for kind, one in samples.items() if wanted(one) > self._placement.max_copies(kind)]:
-            text = f"the cluster is too small for the target number of copies of {names_text(sorted(kinds))}"
-            remedy, bucket = "add nodes or a bucket, or lower `copies`", self._placement.bucket
-            has_bucket = bool(bucket.newest or bucket.key_holders.ours)  # files, or members with keys
-            if has_bucket:
-                remedy = (
-                    "add nodes, or lower `copies`: a bucket counts as one copy of the kinds that it takes"
-                )
-            found.append(problem("cluster_too_small", text, remedy))
-        zone, census_of = self._rules.zone, self._rules.census_of
-        if kinds := [kind for kind, one in self._ours.items() if zone and census_of(one).is_confined(zone)]:
-            text = f"no lasting node outside zone {zone} can hold this node's {names_text(sorted(kinds))}"
-            found.append(
-                problem("one_zone", text, "add one in another `zone:` to survive the loss of this zone")
-            )
-        return found
+        return self._only_copy_problems(now) + self._cluster_size_problems() + self._zone_problems()
+
+    def _only_copy_problems(self, now: float) -> list[Problem]:
+        """Return a problem if artifacts of ours have long had no other copy."""
+        alone = self.only_here(now)
+        if not alone:
+            return []
+        longest_alone, seconds = alone[0]
+        artifact = longest_alone.key.text
+        if len(alone) == 1:
+            subject = f"{artifact} has"
+        else:
+            subject = f"{artifact} and {len(alone) - 1} more have"
+        text = f"{subject} had no other copy for {seconds / 60:.0f} min although a member could hold one"
+        return [problem("no_other_copy", text, f"`ringgossip explain {quoted(artifact)} NODE` says why")]
+
+    def _cluster_size_problems(self) -> list[Problem]:
+        """Return a problem if some kinds should have more copies than the cluster can hold."""
+        sample_by_kind: dict[str, Record] = {}
+        for (kind, _), group in self._by_copies.items():
+            if group:
+                last_counted = next(reversed(group.values()))
+                sample_by_kind[kind] = last_counted.record
+        kinds = [
+            kind
+            for kind, record in sample_by_kind.items()
+            if self._placement.wanted(record) > self._placement.max_copies(kind)
+        ]
+        if not kinds:
+            return []
+        text = f"the cluster is too small for the target number of copies of {names_text(sorted(kinds))}"
+        bucket = self._placement.bucket
+        has_bucket = bool(bucket.newest or bucket.key_holders.ours)  # files, or members with keys
+        if has_bucket:
+            remedy = "add nodes, or lower `copies`: a bucket counts as one copy of the kinds that it takes"
+        else:
+            remedy = "add nodes or a bucket, or lower `copies`"
+        return [problem("cluster_too_small", text, remedy)]
+
+    def _zone_problems(self) -> list[Problem]:
+        """Return a problem if some kinds that we publish can get no lasting copy outside our zone."""
+        zone = self._rules.zone
+        if not zone:
+            return []
+        kinds = [
+            kind
+            for kind, record in self._own_sample_by_kind.items()
+            if self._rules.census_of(record).is_confined(zone)
+        ]
+        if not kinds:
+            return []
+        text = f"no lasting node outside zone {zone} can hold this node's {names_text(sorted(kinds))}"
+        return [problem("one_zone", text, "add one in another `zone:` to survive the loss of this zone")]
 
     def missing_copies(self, now: float) -> list[float]:
         """Return the age of each shortage of copies, except where the cluster is too small for more."""
-        return [
-            now - item.overdue_since for kind in KINDS for item in self._short(kind, self._expected(kind))
-        ]
+        ages = []
+        for kind in KINDS:
+            for item in self._items_to_repair(kind, self._possible_copies(kind)):
+                ages.append(now - item.overdue_since)
+        return ages
 
     def count_short(self) -> int:
         """Return how many artifacts lack a copy that the cluster could hold, even if a holder is awaited."""
-        return sum(len(group) for kind in KINDS for group in self._groups_below(kind, self._expected(kind)))
+        count = 0
+        for kind in KINDS:
+            for group in self._groups_below(kind, self._possible_copies(kind)):
+                count += len(group)
+        return count
 
     def longest_shortage(self, now: float) -> float:
         """Return the highest age of `missing_copies`; 0 if there is none."""
-        # Cache the start of the shortage, so that its age keeps growing. Without one, the start is `NEVER`.
-        since = self._overdue.get(
-            lambda: now - max(self.missing_copies(now), default=-NEVER), count=self.count_short(), now=now
-        )
+
+        def earliest_start() -> float:
+            ages = self.missing_copies(now)
+            if not ages:
+                return NEVER
+            return now - max(ages)
+
+        # Cache the start of the shortage, so that its age keeps growing.
+        since = self._overdue_since_cache.get(earliest_start, count=self.count_short(), now=now)
         return max(0.0, now - since)
 
-    def _expected(self, kind: str) -> int:
+    def _possible_copies(self, kind: str) -> int:
         """Return how many copies of a kind the cluster could hold besides ours.
 
         That is at least 1 if any other member is known. With no item to compare it to, it is simply 0.
         """
-        return (
-            max(int(self._placement.knows_others()), self._placement.max_copies(kind)) if self._items else 0
-        )
+        if not self._items:
+            return 0
+        at_least = 1 if self._placement.knows_others() else 0
+        return max(at_least, self._placement.max_copies(kind))
 
-    def _groups_below(self, kind: str, expected: int) -> list[dict[ArtifactKey, _Item]]:
-        """Return the items of a kind that have fewer than `expected` copies, grouped by their number."""
-        return [group for (of, copies), group in self._by_copies.items() if of == kind and copies < expected]
+    def _groups_below(self, kind: str, target: int) -> list[dict[ArtifactKey, _Item]]:
+        """Return the items of a kind that have fewer than `target` copies, grouped by their number."""
+        return [
+            group
+            for (group_kind, copies), group in self._by_copies.items()
+            if group_kind == kind and copies < target
+        ]
 
-    def _short(self, kind: str, expected: int) -> Iterator[_Item]:
-        """Yield the items of a kind that have fewer than `expected` copies, and await no holder."""
-        for group in self._groups_below(kind, expected):
-            yield from (item for item in group.values() if not item.is_awaited and self._copies_to_make(item))
+    def _items_to_repair(self, kind: str, target: int) -> Iterator[_Item]:
+        """Yield the items of a kind that have fewer than `target` copies, and await no holder."""
+        for group in self._groups_below(kind, target):
+            for item in group.values():
+                if not item.is_awaited and self._copies_to_make(item) > 0:
+                    yield item
+
+    def _items_without_copy(self) -> Iterator[_Item]:
+        """Yield the items of which we hold the only copy."""
+        for kind in KINDS:
+            yield from self._by_copies.get((kind, 0), {}).values()
 
     def _clear_alarm(self, kind: str) -> Out:
         """End a kind's alarm with `CopiesComplete`, if none of its versions is short any more."""
-        if kind not in self._alarmed or any(self._short(kind, self._alarmed[kind])):
+        if kind not in self._alarmed:
+            return []
+        if any(self._items_to_repair(kind, self._alarmed[kind])):
             return []
         del self._alarmed[kind]
         return [Tell(CopiesComplete(kind))]
@@ -435,24 +554,25 @@ class Repair:
 
         Each comes with the seconds since it last had one, the longest first.
         """
-        name = self._rules.myself().name
-        found = [
-            (item.record, now - item.copied_at)
-            for kind in KINDS
-            for item in self._by_copies.get((kind, 0), {}).values()
-            if now >= item.copied_at + _ONLY_HERE
-            and item.record.origin == name
-            and self._rules.plan(item.record.kind).interval != NEVER
-        ]
+        our_name = self._rules.myself().name
+        alone = []
+        for item in self._items_without_copy():
+            if now < item.copied_at + _ONLY_COPY_TIMEOUT or item.record.origin != our_name:
+                continue
+            is_kind_repaired = self._rules.plan(item.record.kind).interval != NEVER
+            if is_kind_repaired:
+                alone.append(item)
         # The catalog groups artifacts into sets for which the same members are eligible: check one per set.
         set_of = self._rules.catalog.set_of
-        samples = {set_of(record): record for record, _ in found}
-        possible = {set_: self._placement.attainable(record) for set_, record in samples.items()}
-        return sorted((one for one in found if possible[set_of(one[0])]), key=lambda one: -one[1])
+        sample_by_set = {set_of(item.record): item.record for item in alone}
+        copyable_sets = {set_ for set_, record in sample_by_set.items() if self._placement.attainable(record)}
+        copyable = [item for item in alone if set_of(item.record) in copyable_sets]
+        copyable.sort(key=lambda item: now - item.copied_at, reverse=True)
+        return [(item.record, now - item.copied_at) for item in copyable]
 
     def below(self, now: float) -> list[Short]:
         """Return the under-replicated versions, the most endangered first."""
-        return self._describe(_in_order(self._items.values(), now), now)
+        return self._describe(_most_endangered_first(self._items.values(), now), now)
 
     def shortage(self, now: float) -> Shortage:
         """Return a summary of the under-replicated versions.
@@ -460,48 +580,54 @@ class Repair:
         With very many of them, the oldest and the worst come from a cache. Their number is always current.
         """
 
-        def survey() -> tuple[list[_Item], float]:
+        def worst_and_earliest_start() -> tuple[list[_Item], float]:
             items = self._items.values()
-            return _in_order(items, now, MAX_WORST), min((item.since for item in items), default=now)
+            earliest_start = min((item.since for item in items), default=now)
+            return _most_endangered_first(items, now, MAX_WORST), earliest_start
 
-        worst, since = self._worst.get(survey, count=len(self._items), now=now)
+        cached_worst, since = self._worst_cache.get(worst_and_earliest_start, count=len(self._items), now=now)
         # Refresh the cached list: add versions that have no copy at all, and leave out those since repaired.
-        uncopied = (item for kind in KINDS for item in self._by_copies.get((kind, 0), {}).values())
-        candidates = dict.fromkeys([*worst, *islice(uncopied, MAX_WORST)])
-        current = (item for item in candidates if self._items.get(item.record.key) is item)
-        return Shortage(
-            len(self._items), now - since, self._describe(_in_order(current, now, MAX_WORST), now)
-        )
+        without_copy = islice(self._items_without_copy(), MAX_WORST)
+        candidates = dict.fromkeys([*cached_worst, *without_copy])
+        still_tracked = (item for item in candidates if self._items.get(item.record.key) is item)
+        worst = _most_endangered_first(still_tracked, now, MAX_WORST)
+        return Shortage(artifacts=len(self._items), oldest=now - since, worst=self._describe(worst, now))
 
     def _describe(self, items: Iterable[_Item], now: float) -> list[Short]:
+        """Return a row of a report for each item."""
         return [
             Short(
-                item.record.key.text,
-                item.record.sequence,
-                item.copies,
-                self._placement.wanted(item.record),
-                item.quality,
-                now - item.since,
+                artifact=item.record.key.text,
+                sequence=item.record.sequence,
+                copies=item.copies,
+                wanted=self._placement.wanted(item.record),
+                quality=item.quality,
+                age=now - item.since,
             )
             for item in items
         ]
 
     def short_since(self, key: ArtifactKey, now: float) -> float:
         """Return since when an artifact has lacked copies; `now` if it is not known to."""
-        return self._items[key].since if key in self._items else now
+        item = self._items.get(key)
+        if item is None:
+            return now
+        return item.since
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._scan_at
 
 
-def _in_order(items: Iterable[_Item], now: float, limit: int | None = None) -> list[_Item]:
+def _most_endangered_first(items: Iterable[_Item], now: float, limit: int | None = None) -> list[_Item]:
     """Sort items, the most endangered first: by fewest copies, highest quality, then longest shortage."""
 
     def danger(item: _Item) -> tuple[int, float, float]:
         return endangerment(item.copies, item.quality, now - item.since)
 
-    return sorted(items, key=danger) if limit is None else nsmallest(limit, items, key=danger)
+    if limit is None:
+        return sorted(items, key=danger)
+    return nsmallest(limit, items, key=danger)
 
 
 # --- pushes -----------------------------------------------------------------------------------
@@ -516,6 +642,8 @@ _MAX_PUSHES = 10_000
 
 @dataclass(slots=True)
 class _Push:
+    """A new version of ours on its way to its first recipients."""
+
     record: Record
     plan: str
     targets: tuple[str, ...]
@@ -523,11 +651,11 @@ class _Push:
     began: float
     fails_at: float
 
-    def common(self, node: str) -> tuple[str, str, tuple[str, ...], str, str, str]:
-        """Return the leading fields that all events of this push share."""
+    def common_event_fields(self, node: str) -> tuple[str, str, tuple[str, ...], str, str, str]:
+        """Return the leading positional fields that all `DataSync*` events of this push share."""
         metadata = self.record.metadata
-        board, players = metadata.get("board_type"), metadata.get("num_players")
-        return self.plan, self.record.kind, self.targets, node, node, config_key(board, players)
+        config = config_key(metadata.get("board_type"), metadata.get("num_players"))
+        return self.plan, self.record.kind, self.targets, node, node, config
 
 
 class Pushes:
@@ -550,9 +678,10 @@ class Pushes:
         self._pushes.pop(record.key.hash, None)
         if not targets or len(self._pushes) >= _MAX_PUSHES:
             return []
-        push = _Push(record, plan, tuple(targets), dict.fromkeys(targets), now, now + self._timeout)
+        missing = dict.fromkeys(targets)
+        push = _Push(record, plan, tuple(targets), missing, began=now, fails_at=now + self._timeout)
         self._pushes[record.key.hash] = push
-        return [Tell(DataSyncStarted(*push.common(self._node)))]
+        return [Tell(DataSyncStarted(*push.common_event_fields(self._node)))]
 
     def cancel(self, record: Record) -> None:
         """Stop tracking the push of a version, if there is one, as when a newer version replaces it."""
@@ -569,30 +698,46 @@ class Pushes:
         if push.missing:
             return []
         del self._pushes[key_hash]
-        count = len(push.targets)
-        target = push.targets[0] if count == 1 else ""
-        seconds, byte_count = now - push.began, count * push.record.size
-        return [Tell(DataSyncCompleted(*push.common(self._node), target, seconds, count, byte_count))]
+        return [Tell(self._completion_event(push, now))]
+
+    def _completion_event(self, push: _Push, now: float) -> DataSyncCompleted:
+        copies = len(push.targets)
+        only_target = push.targets[0] if copies == 1 else ""
+        seconds = now - push.began
+        byte_count = copies * push.record.size
+        common = push.common_event_fields(self._node)
+        return DataSyncCompleted(*common, only_target, seconds, copies, byte_count)
+
+    def _failure_event(self, push: _Push, now: float) -> DataSyncFailed:
+        copies = len(push.targets) - len(push.missing)
+        first_missing = next(iter(push.missing))
+        seconds = now - push.began
+        byte_count = copies * push.record.size
+        error = f"{push.record.key.text}: {', '.join(push.missing)} did not confirm a copy in time"
+        common = push.common_event_fields(self._node)
+        return DataSyncFailed(*common, first_missing, seconds, copies, byte_count, error)
+
+    def _is_progressing(self, push: _Push, now: float) -> bool:
+        """Return whether a missing target's download has advanced within the last half of the timeout."""
+        since = now - self._timeout / 2
+        return any(self._is_receiving(node, push.record.key, since) for node in push.missing)
 
     def wake(self, now: float) -> Out:
         """Report timed-out pushes as failed. Repair keeps offering those versions regardless."""
         out: Out = []
         while self._pushes and now >= self.next_wakeup():
-            push = self._pushes.pop(next(iter(self._pushes)))
-            if any(
-                self._is_receiving(node, push.record.key, now - self._timeout / 2) for node in push.missing
-            ):
+            key_hash = next(iter(self._pushes))
+            push = self._pushes.pop(key_hash)
+            if self._is_progressing(push, now):
                 push.fails_at = now + self._timeout
-                self._pushes[push.record.key.hash] = push
-                continue
-            done = len(push.targets) - len(push.missing)
-            error = f"{push.record.key.text}: {', '.join(push.missing)} did not confirm a copy in time"
-            seconds, byte_count = now - push.began, done * push.record.size
-            first = next(iter(push.missing))
-            failed = DataSyncFailed(*push.common(self._node), first, seconds, done, byte_count, error)
-            out.append(Tell(failed))
+                self._pushes[key_hash] = push  # It is now the last to time out.
+            else:
+                out.append(Tell(self._failure_event(push, now)))
         return out
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return next(iter(self._pushes.values())).fails_at if self._pushes else NEVER
+        if not self._pushes:
+            return NEVER
+        earliest = next(iter(self._pushes.values()))
+        return earliest.fails_at
