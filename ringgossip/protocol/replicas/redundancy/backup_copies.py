@@ -13,14 +13,15 @@ The machine's own work comes first:
 - When this node is no longer chosen, as after another holder's return, its copy is *surplus*. The copy is
   removed, or its first download is cancelled and deleted (`_check`).
 
-This module only proposes removals. `removal/eviction.py` then asks other holders for *pledges*, which are promises
-to keep their copies for ten minutes, and `removal/guard.py` decides.
+This module only proposes removals. `removal/eviction.py` then asks other holders for pledges, which are
+promises to keep their copies for ten minutes, and `removal/guard.py` decides.
 
-The *visible* version of an artifact is the newest complete one on this node.
+`Versions.visible` returns the newest complete version of an artifact on this node.
 """
 
+from collections.abc import Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.text import bytes_text, count_text
@@ -35,15 +36,22 @@ from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.protocol.replicas.removal.guard import Guard
 
-_LEARNING: Final = 30.0  # seconds after the start to wait for the holdings of members that have no link
+_LEARNING_TIMEOUT: Final = 30.0  # seconds after the start to wait for the holdings of members with no link
 _LEARNING_POLL: Final = 1.0
-_SETTLE: Final = 10.0  # seconds from a change of the holders until we check for a surplus
+_CHECK_DELAY: Final = 10.0  # seconds from a change of the holders until we check for a surplus
 _BATCH: Final = 200  # removals proposed at once
-_MAX_RELEASED: Final = 10_000
+_MAX_COOLDOWNS: Final = 10_000
 # If we remove a surplus copy and then receive it again, its author may have a higher `copies` than we do. To
 # avoid a loop, we do not remove it as a surplus again for this many seconds. That covers the later versions
 # of a growing file, but not the next save of a model.
 _COOLDOWN: Final = 86400.0
+
+
+class _SurplusRemoval(NamedTuple):
+    """The last version of an artifact that we removed as a surplus."""
+
+    sequence: int
+    removed_at: float
 
 
 class BackupCopies:
@@ -57,14 +65,12 @@ class BackupCopies:
         self._eviction = eviction
         # When to check next whether all members have reported their holdings; NEVER once that wait is over.
         self._learn_at = context.started_at + context.settings.replicas.first_choice
-        self._learn_until = context.started_at + _LEARNING
-        self._unmeasured = 0  # bytes stored since the last reading of the disk
-        self._refused: dict[str, int] = {}  # kind -> the fewest bytes for which we had no room
+        self._learn_until = context.started_at + _LEARNING_TIMEOUT
+        self._unmeasured_bytes = 0  # bytes stored since the last reading of the disk
+        self._smallest_refused: dict[str, int] = {}  # kind -> the fewest bytes for which we had no room
         self._to_check: dict[ArtifactKey, None] = {}  # artifacts whose holders have changed
         self._check_at = NEVER
-        self._released: dict[
-            ArtifactKey, tuple[int, float]
-        ] = {}  # the sequence of each surplus, and when it went
+        self._removed_as_surplus: dict[ArtifactKey, _SurplusRemoval] = {}
         self._stuck: list[Record] = []  # The disk needs their room, but they have too few other holders.
 
     # --- taking a copy ----------------------------------------------------------------------------
@@ -72,16 +78,22 @@ class BackupCopies:
     def may_volunteer(self, record: Record) -> Verdict:
         """Decide whether to download, without an offer, a backup copy for which we are chosen.
 
-        Just after our start we may be chosen only because some holders have yet to report. So until they
-        have, we begin no copy of an artifact that has a holder besides its author, or is outranked.
-        Otherwise `ask_for_room` decides.
+        Just after our start we may be chosen only because some holders have yet to report, so we wait for
+        them. Otherwise `ask_for_room` decides.
         """
         is_learning = self._learn_at != NEVER
-        if is_learning and self._versions.visible(record.key) is None:
-            holders = self._context.replica_map.latest_held(record.key.hash)
-            if any(peer != record.signer for peer in holders) or self._rules.census_of(record).releasing:
-                return No("not_wanted", f"{self._context.name} is still learning which copies exist")
+        if is_learning and self._can_wait_for_holdings(record):
+            return No("not_wanted", f"{self._context.name} is still learning which copies exist")
         return self.ask_for_room(record)
+
+    def _can_wait_for_holdings(self, record: Record) -> bool:
+        """Return whether we lack an artifact that has a holder besides its author, or is outranked."""
+        if self._versions.visible(record.key) is not None:
+            return False
+        holders = self._context.replica_map.latest_held(record.key.hash)
+        if any(peer != record.signer for peer in holders):
+            return True
+        return bool(self._rules.census_of(record).releasing)
 
     def ask_for_room(self, record: Record) -> Verdict:
         """Decide whether the disk stays within its limits with a backup copy of this version.
@@ -89,18 +101,19 @@ class BackupCopies:
         Running downloads count as stored, and so does a wanted model that has found no room. A refusal is
         noted, so that `disk_measured` has it reconsidered when there is room.
         """
-        growth = self._growth(record)
-        if not growth or self._versions.is_leased(record):
+        extra_bytes = self._extra_bytes(record)
+        if extra_bytes == 0 or self._versions.is_leased(record):
             return YES
-        running = (pull.record for pull in self._context.transfer.pulls() if pull.record.key != record.key)
-        promised = self._unmeasured + sum(map(self._growth, running)) + self._needed_for_own_work()
-        if self._rules.fits(record.kind, promised + growth):
+        other_downloads = (pull for pull in self._context.transfer.pulls() if pull.record.key != record.key)
+        downloading_bytes = sum(self._extra_bytes(pull.record) for pull in other_downloads)
+        promised_bytes = self._unmeasured_bytes + downloading_bytes + self._needed_for_own_work()
+        if self._rules.fits(record.kind, promised_bytes + extra_bytes):
             return YES
-        self._refused[record.kind] = min(growth, self._refused.get(record.kind, growth))
-        name = self._context.name
-        return No(
-            "disk", f"a backup copy of {bytes_text(record.size)} would leave {name} too little disk space"
-        )
+        smallest = self._smallest_refused.get(record.kind)
+        if smallest is None or extra_bytes < smallest:
+            self._smallest_refused[record.kind] = extra_bytes
+        size = bytes_text(record.size)
+        return No("disk", f"a backup copy of {size} would leave {self._context.name} too little disk space")
 
     def is_needless(self, record: Record) -> bool:
         """Return whether this would be a backup copy for which we are not chosen, and enough others exist.
@@ -108,70 +121,79 @@ class BackupCopies:
         The others include those of absent holders that are expected back (`Rules.awaited`), but not the
         author's.
         """
-        rules, placement = self._rules, self._context.placement
-        if not rules.is_backup_copy(record) or self._context.me in rules.pullers(record):
+        rules = self._rules
+        placement = self._context.placement
+        if not rules.is_backup_copy(record):
             return False
-        others = placement.staying(peer for peer, _ in placement.incumbents(record) if peer != record.signer)
-        copies = len({holder.place for holder in others}) + len(rules.awaited(record))
+        is_chosen = self._context.me in rules.pullers(record)
+        if is_chosen:
+            return False
+        holders = (peer for peer, _ in placement.incumbents(record) if peer != record.signer)
+        other_disks = {holder.place for holder in placement.staying(holders)}
+        copies = len(other_disks) + len(rules.awaited(record))
         # Those copies may all be outdated, while a node that is shutting down hands us the latest version.
         is_version_held = bool(placement.staying(placement.confirmed(record)))
         return is_version_held and copies >= max(1, rules.settings.copies_of(record.kind))
 
-    def _growth(self, record: Record) -> int:
+    def _extra_bytes(self, record: Record) -> int:
         """Return how much more space the artifact takes once this version is complete."""
-        return max(0, record.size - sum(held.size for held in self._versions.replaced_by(record)))
+        freed_bytes = sum(held.size for held in self._versions.replaced_by(record))
+        return max(0, record.size - freed_bytes)
 
     def _needed_for_own_work(self) -> int:
         """Return the size of the largest wanted model whose download has failed on our disk."""
-        failed = (record for _, record, _ in self._context.transfer.progress.refused())
-        wanted = (
-            record
-            for record in failed
-            if KINDS[record.kind].essential and not self._rules.is_backup_copy(record)
-        )
-        return max((record.size for record in wanted), default=0)
+        largest = 0
+        for _, record, _ in self._context.transfer.progress.refused():
+            if KINDS[record.kind].essential and not self._rules.is_backup_copy(record):
+                largest = max(largest, record.size)
+        return largest
 
     # --- inputs -----------------------------------------------------------------------------------
 
     def downloaded(self, record: Record, now: float) -> None:
         """Handle a complete download. Call this before it becomes visible."""
-        self._unmeasured += self._growth(record)
+        self._unmeasured_bytes += self._extra_bytes(record)
         self.holders_changed(record, now)
 
     def holders_changed(self, record: Record, now: float) -> None:
         """Schedule a check of whether we are chosen for an artifact."""
         if record.key not in self._to_check and self._rules.is_backup_copy(record):
             self._to_check[record.key] = None
-            self._check_at = min(self._check_at, now + _SETTLE)
+            self._check_at = min(self._check_at, now + _CHECK_DELAY)
 
     def member_up(self, peer: PeerId, now: float, *, was_awaited: bool) -> None:
         """Stop making the copies that were to replace those of a member that has returned."""
         context = self._context
         if was_awaited and not context.replica_map.knows_holdings(peer):
             # We started during its absence. Until it lists its copies, they would seem to be missing.
-            self._learn_at, self._learn_until = min(self._learn_at, now + _LEARNING_POLL), now + _LEARNING
+            self._learn_at = min(self._learn_at, now + _LEARNING_POLL)
+            self._learn_until = now + _LEARNING_TIMEOUT
         for key in self._rules.asked():
-            if self._versions.visible(key) or not context.replica_map.has_any_version(peer, key.hash):
+            if self._versions.visible(key) is not None:
+                continue  # Our copy is made already.
+            if not context.replica_map.has_any_version(peer, key.hash):
                 continue
-            if (newest := context.catalog.get(key)) is not None and self.is_needless(newest):
+            newest = context.catalog.get(key)
+            if newest is not None and self.is_needless(newest):
                 self._rules.forget(key)  # Drop the request, which came from another node's repair or stop.
                 self._rules.reconsider(newest, now)
 
     def removed(self, removal: RemoveCopy, now: float) -> None:
         """Handle the removal of a visible version: if it was a surplus, start its `_COOLDOWN`."""
         if removal.cause is Cause.SURPLUS:
-            put_newest(self._released, removal.record.key, (removal.record.sequence, now), _MAX_RELEASED)
+            surplus = _SurplusRemoval(removal.record.sequence, removed_at=now)
+            put_newest(self._removed_as_surplus, removal.record.key, surplus, _MAX_COOLDOWNS)
 
     def end_cooldown(self, key: ArtifactKey) -> None:
         """Note that an artifact is no longer outranked, so that its return is no sign of a loop."""
-        self._released.pop(key, None)
+        self._removed_as_surplus.pop(key, None)
 
     def disk_measured(self, now: float) -> Out:
         """Give up copies if the disk is short of space, and reconsider refused ones if it has room."""
-        self._unmeasured = 0
+        self._unmeasured_bytes = 0
         needed = self._needed_for_own_work()
-        if any(self._rules.fits(kind, needed + size) for kind, size in self._refused.items()):
-            self._refused.clear()
+        if any(self._rules.fits(kind, needed + size) for kind, size in self._smallest_refused.items()):
+            self._smallest_refused.clear()
             self._rules.rescan(now)
         return self._make_room(needed, now)
 
@@ -180,8 +202,6 @@ class BackupCopies:
     def _make_room(self, needed: int, now: float) -> Out:
         """Propose removals of backup copies until `needed` more bytes would fit within the disk's limits.
 
-        Artifacts that have *ended* (expired, withdrawn, or of a retired author) are proposed first, then the
-        largest. Old versions of our own databases, kept only for their deleted rows, are candidates too.
         Copies that are in the way but have too few other holders are noted for `problems`.
 
         Files that the store keeps only to build the next version cheaply are treated as free space, because
@@ -189,27 +209,43 @@ class BackupCopies:
         """
         self._stuck = []
         # Also make room for the smallest backup copy that we refused, but only by removing ended artifacts.
-        for_refused = min(self._refused.values(), default=0)
-        if all(self._rules.fits(kind, needed + for_refused) for kind in KINDS):
+        smallest_refused = min(self._smallest_refused.values(), default=0)
+        if all(self._rules.fits(kind, needed + smallest_refused) for kind in KINDS):
             return []
-        held = filter(self._guard.is_held_for_others, self._context.inventory.versions())
         out: Out = []
         proposed = 0
-        has_ended = self._context.catalog.is_unlisted
-        candidates = filter(self._is_removable_alone, held)
-        for record in sorted(candidates, key=lambda record: (not has_ended(record.key), -record.size)):
-            room = needed + for_refused if has_ended(record.key) else needed
-            if proposed == _BATCH or self._rules.fits(record.kind, room):
+        still_needed = needed  # after the removals proposed so far; negative if they free more than that
+        for record in self._removal_candidates():
+            bytes_to_fit = still_needed
+            if self._context.catalog.is_unlisted(record.key):
+                bytes_to_fit += smallest_refused
+            if proposed == _BATCH or self._rules.fits(record.kind, bytes_to_fit):
                 continue
             removal = RemoveCopy(record, Cause.NO_ROOM, "this machine needs the room of its backup copies")
             if self._eviction.lacks_holders(removal, now):
-                if self._rules.is_backup_copy(record) and not self._rules.fits(record.kind, needed):
+                if self._rules.is_backup_copy(record) and not self._rules.fits(record.kind, still_needed):
                     self._stuck.append(record)
-            elif requests := self._eviction.release(removal, now):
+                continue
+            requests = self._eviction.release(removal, now)
+            if requests:
                 out += requests
-                needed -= record.size
+                still_needed -= record.size
                 proposed += 1
         return out
+
+    def _removal_candidates(self) -> list[Record]:
+        """Return the copies that we hold only for others, in the order in which they should go.
+
+        Artifacts that have ended (expired, withdrawn, or of a retired author) come first, then the largest.
+        Old versions of our own databases, kept only for their deleted rows, are candidates too.
+        """
+        candidates = [
+            record
+            for record in self._context.inventory.versions()
+            if self._guard.is_held_for_others(record) and self._is_removable_alone(record)
+        ]
+        has_ended = self._context.catalog.is_unlisted
+        return sorted(candidates, key=lambda record: (not has_ended(record.key), -record.size))
 
     def _is_removable_alone(self, record: Record) -> bool:
         """Return whether a version can be removed without also dropping an older one that we keep.
@@ -220,9 +256,12 @@ class BackupCopies:
         claims = self._versions.claims_on(record)
         if Claim.NEWEST not in claims:
             return bool(claims & (Claim.LAST_VERSIONS | Claim.PREDECESSOR))
-        older = self._versions.claims(record.key).values()
-        dependent = (other for other in older if not other & (Claim.NEWEST | Claim.PREDECESSOR))
-        return not any(other & (Claim.LAST_VERSIONS | Claim.LEASED) for other in dependent)
+        for other_claims in self._versions.claims(record.key).values():
+            if other_claims & (Claim.NEWEST | Claim.PREDECESSOR):
+                continue  # That is `record` itself, or a version that stays without it.
+            if other_claims & (Claim.LAST_VERSIONS | Claim.LEASED):
+                return False
+        return True
 
     def _check(self, key: ArtifactKey, now: float) -> Out:
         """Start a download if we are now chosen; otherwise cancel a needless one, or propose a removal.
@@ -231,23 +270,46 @@ class BackupCopies:
         too many copies, the most outdated one becomes the surplus.
         """
         newest = self._context.catalog.get(key)
-        if newest is None or self._context.catalog.unlisted(newest) or not self._rules.is_backup_copy(newest):
+        if newest is None or self._context.catalog.unlisted(newest):
+            return []
+        if not self._rules.is_backup_copy(newest):
             return []
         held = self._versions.held(key)
-        if self._context.me in self._rules.pullers(newest):
-            should_start = not held and self._rules.wants_now(newest, now)
-            return [WantChanged(newest, wanted=True, code="")] if should_start else []
+        is_chosen = self._context.me in self._rules.pullers(newest)
+        if is_chosen:
+            if not held and self._rules.wants_now(newest, now):
+                return [WantChanged(newest, wanted=True, code="")]
+            return []
         if not held:
-            is_voluntary = self._context.transfer.wanted(key) is not None and not self._rules.is_asked(newest)
-            should_cancel = is_voluntary and self.is_needless(newest)
-            return [WantChanged(newest, wanted=False, code="not_wanted")] if should_cancel else []
+            return self._cancel_needless_download(newest)
         if not self._rules.census_of(newest).copies:
             return []  # Under `copies: 0` no node is ever chosen, so we hold this copy for another reason.
-        sequence, released_at = self._released.get(key, (0, -NEVER))
-        if now < released_at + _COOLDOWN and (KINDS[key.kind].live or held[0].sequence == sequence):
+        if self._is_in_cooldown(held[0], now):
             return []
+        return self._propose_surplus_removals(key, held, now)
+
+    def _cancel_needless_download(self, newest: Record) -> Out:
+        """Cancel our first download of an artifact, if we volunteered for it and enough copies exist."""
+        is_downloading = self._context.transfer.wanted(newest.key) is not None
+        is_voluntary = is_downloading and not self._rules.is_asked(newest)
+        if is_voluntary and self.is_needless(newest):
+            return [WantChanged(newest, wanted=False, code="not_wanted")]
+        return []
+
+    def _is_in_cooldown(self, record: Record, now: float) -> bool:
+        """Return whether this copy has come back within `_COOLDOWN` of its removal as a surplus."""
+        last_removal = self._removed_as_surplus.get(record.key)
+        if last_removal is None or now >= last_removal.removed_at + _COOLDOWN:
+            return False
+        is_growing_file = KINDS[record.kind].live
+        return is_growing_file or record.sequence == last_removal.sequence
+
+    def _propose_surplus_removals(self, key: ArtifactKey, held: Sequence[Record], now: float) -> Out:
+        """Propose to remove those of our versions of an artifact that have enough other holders."""
         out: Out = []
-        for record in filter(self._is_removable_alone, held):
+        for record in held:
+            if not self._is_removable_alone(record):
+                continue
             removal = RemoveCopy(record, Cause.SURPLUS, "it has enough copies without this one")
             if not self._eviction.lacks_holders(removal, now):
                 out += self._eviction.release(removal, now)
@@ -256,7 +318,7 @@ class BackupCopies:
 
     def problems(self) -> list[Problem]:
         """Return a warning while the disk needs the room of copies that cannot go."""
-        stuck = list(filter(self._context.inventory.holds, self._stuck))
+        stuck = [record for record in self._stuck if self._context.inventory.holds(record)]
         if not stuck:
             return []
         copies = count_text(len(stuck), "backup copy", "backup copies")
@@ -273,23 +335,27 @@ class BackupCopies:
     def wake(self, now: float) -> Out:
         """End the first wait for the others' holdings, and check the artifacts whose holders changed."""
         if now >= self._learn_at:
-            self._learn(now)
+            self._end_learning_if_done(now)
         if now < self._check_at:
             return []
         out: Out = []
         for key in list(islice(self._to_check, _BATCH)):
             del self._to_check[key]
             out += self._check(key, now)
-        # Jitter: two nodes that always requested pledges at the same moment would always refuse each other.
-        self._check_at = now + _SETTLE * (0.5 + self._context.rng.random()) if self._to_check else NEVER
+        if self._to_check:
+            # Two nodes that always requested pledges at the same moment would always refuse each other.
+            jitter = 0.5 + self._context.rng.random()
+            self._check_at = now + _CHECK_DELAY * jitter
+        else:
+            self._check_at = NEVER
         return out
 
-    def _learn(self, now: float) -> None:
+    def _end_learning_if_done(self, now: float) -> None:
         """End the wait for the other members' holdings once all are known, or the time is up."""
         context = self._context
         others = [peer for peer in context.membership.alive() if peer != context.me]
-        is_informed = bool(others) and all(map(context.replica_map.knows_holdings, others))
-        if is_informed or now >= self._learn_until:
+        knows_all_holdings = bool(others) and all(context.replica_map.knows_holdings(peer) for peer in others)
+        if knows_all_holdings or now >= self._learn_until:
             self._learn_at = NEVER
             self._rules.rescan(now)
         else:

@@ -3,11 +3,11 @@
 A trainer announces version 8 of a model, and its machine vanishes before any node has downloaded it. Readers
 should then get version 7, and not wait for ever.
 
-The version that downloads, repair and `wait` use is the *current* one. That is the newest in the catalog, as
-long as a living member or the *bucket* (optional object storage) has it. When none does, the artifact is a
-*suspect* for `GRACE` seconds. After that, the newest version that can still be downloaded becomes current:
-the *fallback*. If there is none, the artifact is *lost*. `holdings/older_version_lookup.py` supplies their records
-(their signed descriptions), but never any from before a withdrawal or an expiry.
+Downloads, repair and `wait` use the current version (`Placement.current`). That is the newest in the catalog,
+as long as a living member or the bucket (optional object storage) has it. When none does, the artifact is a
+suspect for `GRACE` seconds. After that, the newest version that can still be downloaded becomes current: the
+fallback. If there is none, the artifact is lost. `holdings/older_version_lookup.py` supplies the records
+(signed descriptions) of older versions, but never any from before a withdrawal or an expiry.
 
 The result is `Placement.fallbacks`. It maps an artifact to its fallback, or to None if it is lost. An
 artifact whose newest version is current is absent from it.
@@ -17,7 +17,7 @@ for one artifact when its copies change, and in batches for those of a member th
 cluster causes no work, however many artifacts are lost.
 """
 
-from itertools import islice, takewhile
+from itertools import islice
 
 from ringgossip._base.passes import Worklist
 from ringgossip.content.catalog import Catalog
@@ -65,14 +65,18 @@ class Substitution:
         held = self._versions.visible(record.key)
         if held is not None and held.sequence == record.sequence and descent(held, record).may_lack_data:
             # The author signed two versions with one sequence. This one would overwrite our copy, and may
-            # lack some of its data. Wait until `older_version_repair.py` has made the author renumber its version.
+            # lack some of its data. Wait until `older_version_repair.py` has made the author renumber it.
             return None
-        if record.key not in self._fallbacks or self._catalog.get(record.key) != record:
+        if record.key not in self._fallbacks:
             return record
+        if self._catalog.get(record.key) != record:
+            return record  # A fallback replaces only the newest version.
         fallback = self._fallbacks[record.key]
         if fallback is None or self._flags.is_evicted(fallback):
             return None
-        return fallback if self._placement.held_sequence(record.key) < fallback.sequence else None
+        if self._placement.held_sequence(record.key) >= fallback.sequence:
+            return None
+        return fallback
 
 
 class LostVersions:
@@ -96,75 +100,84 @@ class LostVersions:
         self._older_versions = older_versions
         self._transfer = context.transfer
         self._repair = repair
-        self._earlier = earlier
+        self._older_version_repair = earlier
         self._fallbacks = context.placement.fallbacks
         # Artifacts that may have lost their last holder -> end of the grace period, earliest first.
         self._suspects: dict[ArtifactKey, float] = {}
         self._queried: set[ArtifactKey] = set()  # suspects whose older records have been requested
         # Key hashes of the artifacts that we have seen with a holder or a living author. Only their loss is
         # reported, so that a node that has just joined does not log the cluster's past losses.
-        self._seen: set[bytes] = set()
-        self._ahead = Worklist[bytes]()  # the key hashes that the running scan has yet to visit
-        self._changed: dict[PeerId | None, None] = {}  # the members of the next scan; None: all records
+        self._once_available: set[bytes] = set()
+        self._left_to_scan = Worklist[bytes]()  # the key hashes that the running scan has yet to visit
+        self._changed_members: dict[PeerId, None] = {}  # The next scan visits their artifacts.
+        self._needs_full_scan = False  # The next scan visits the whole catalog.
         # Key hashes of the listed rollbacks. A member may hold their content under another author's name.
         self._rollbacks: dict[bytes, None] = {}
         self._awaits_members = False  # Decisions were left out, because we had not joined yet.
-        self._scan_at = self._rescan_at = NEVER  # when to continue the running scan, and to begin a new one
-        self._decide_at = -NEVER
+        self._next_batch_at = NEVER  # of the running scan
+        self._next_scan_at = NEVER
+        self._decide_at = -NEVER  # the end of the pause after a batch of suspects
         self._gone_at: dict[PeerId, float] = {}  # members that left or died in the last hour
 
     # --- queries ----------------------------------------------------------------------------------
 
     def lost(self) -> int:
         """Return how many listed artifacts no living member holds."""
-        return sum(map(self._placement.is_lost, self._fallbacks))
+        return sum(1 for key in self._fallbacks if self._placement.is_lost(key))
 
     def recent_members(self, now: float) -> list[Member]:
         """Return all members, except ephemeral ones that departed over an hour ago or before we started."""
-        return [
-            member
-            for member in self._membership.members()
-            if member.is_live
-            or not member.facts.ephemeral
-            or now < self._gone_at.get(member.peer, -NEVER) + FORGET_EPHEMERAL
-        ]
+        return [member for member in self._membership.members() if self._is_recent(member, now)]
+
+    def _is_recent(self, member: Member, now: float) -> bool:
+        if member.is_live or not member.facts.ephemeral:
+            return True
+        gone_at = self._gone_at.get(member.peer)
+        return gone_at is not None and now < gone_at + FORGET_EPHEMERAL
 
     # --- inputs -----------------------------------------------------------------------------------
 
     def member_changed(self, peer: PeerId, now: float) -> None:
         """Schedule a scan of a member's artifacts: it joined or departed, or its link opened or broke."""
-        self._schedule(None if self._awaits_members else peer, now)
+        if self._awaits_members:
+            self.check_all(now)  # Make up for the decisions that were left out.
+        elif len(self._catalog) > 0:
+            self._changed_members[peer] = None
+            self._schedule_scan(now)
 
     def check_all(self, now: float) -> None:
         """Schedule a scan of the whole catalog."""
-        self._schedule(None, now)
-
-    def _schedule(self, peer: PeerId | None, now: float) -> None:
         self._awaits_members = False
-        if len(self._catalog):
-            self._changed[peer] = None
-            self._rescan_at = min(self._rescan_at, now + _SCAN_DELAY)
+        if len(self._catalog) > 0:
+            self._needs_full_scan = True
+            self._schedule_scan(now)
+
+    def _schedule_scan(self, now: float) -> None:
+        self._next_scan_at = min(self._next_scan_at, now + _SCAN_DELAY)
 
     def member_down(self, peer: PeerId, now: float) -> None:
         """Handle a member that left or was declared dead."""
-        self._gone_at = {one: at for one, at in self._gone_at.items() if now < at + FORGET_EPHEMERAL}
+        self._gone_at = {
+            member: gone_at for member, gone_at in self._gone_at.items() if now < gone_at + FORGET_EPHEMERAL
+        }
         self._gone_at[peer] = now
         self.member_changed(peer, now)
 
     def admitted(self, record: Record, now: float) -> None:
         """Handle a new listed record: discard any decision about the version before it."""
-        self._reset(record.key)
-        if self._membership.peer_named(record.origin) in self._membership.alive():
-            self._seen.add(record.key.hash)
-        self._suspect(record, now)
+        self._forget_decision(record.key)
+        author = self._membership.peer_named(record.origin)
+        if author in self._membership.alive():
+            self._once_available.add(record.key.hash)
+        self._suspect_if_unavailable(record, now)
 
     def ended(self, key: ArtifactKey) -> None:
         """Forget an artifact that is no longer listed."""
-        self._reset(key)
-        self._seen.discard(key.hash)
+        self._forget_decision(key)
+        self._once_available.discard(key.hash)
         self._rollbacks.pop(key.hash, None)
 
-    def _reset(self, key: ArtifactKey) -> None:
+    def _forget_decision(self, key: ArtifactKey) -> None:
         self._fallbacks.pop(key, None)
         self._suspects.pop(key, None)
         self._queried.discard(key)
@@ -176,57 +189,61 @@ class LostVersions:
             return
         current = self._placement.current(newest)
         if current is not None and entry_of(current) == entry:
-            self._suspect(newest, now)
+            self._suspect_if_unavailable(newest, now)
         _, root = version_of(entry)
         for record in self._catalog.namesakes(newest.kind, newest.name):
             # A rollback publishes an older version's content (`root`) again. Until some node has completed
             # it, the copies of that older version are its only source, and this may have been the last.
             if record.root == root and is_rollback(record) and not self._catalog.unlisted(record):
-                self._suspect(record, now)
+                self._suspect_if_unavailable(record, now)
 
     def copy_found(self, key: ArtifactKey, now: float) -> Out:
         """Handle a member, or this peer, gaining a version: reconsider the artifact's fallback or loss."""
-        return self._decide(key, now) if key in self._fallbacks else []
+        if key in self._fallbacks:
+            return self._decide(key, now)
+        return []
 
     def older_version_known(self, key: ArtifactKey, now: float) -> Out:
-        """Handle the arrival of an older version's record."""
-        return self._decide(key, now) if key in self._fallbacks or key in self._suspects else []
+        """Handle the arrival of an older version's record, which may give a better fallback."""
+        if key in self._fallbacks or key in self._suspects:
+            return self._decide(key, now)
+        return []
 
     # --- deciding ---------------------------------------------------------------------------------
 
     def is_held_by_member(self, record: Record) -> bool:
         """Return whether a living member holds, or may hold, this very version."""
         if self._catalog.get(record.key) == record:
-            return self._member_has(record)
+            return self._member_may_have(record)
         return bool(self._placement.living(self._replica_map.holders(record)))
 
-    def _is_held(self, record: Record) -> bool:
-        return self._placement.bucket.serves(record) or self._member_has(record)
+    def _is_available(self, record: Record) -> bool:
+        """Return whether the bucket has a version, or a living member may have it."""
+        return self._placement.bucket.serves(record) or self._member_may_have(record)
 
-    def _member_has(self, record: Record) -> bool:
-        """Return whether a living member holds, or may hold, this or a later version.
-
-        An author that is alive but has no link to us may hold it: it has had no chance to announce its copy.
-        An empty file needs no holder.
-        """
-        if not record.size or self._inventory.complete(record.root) is not None:
-            return True
+    def _member_may_have(self, record: Record) -> bool:
+        """Return whether a living member holds, or may hold, this or a later version."""
+        if record.size == 0:
+            return True  # An empty file needs no holder.
+        if self._inventory.complete(record.root) is not None:
+            return True  # We have its content ourselves.
         alive = self._membership.alive()
         if any(peer in alive for peer in self._replica_map.confirmed(record)):
             return True
         if any(peer in alive for peer in self._placement.rollback_sources(record)):
             return True
-        origin = self._membership.peer_named(record.origin)
-        if origin is None or origin == self._membership.me:
+        author = self._membership.peer_named(record.origin)
+        if author is None or author == self._membership.me:
             return False
-        return origin in alive and not self._dialing.linked(origin)
+        # An author with no link to us has had no chance to announce its copy.
+        return author in alive and not self._dialing.linked(author)
 
-    def _suspect(self, record: Record, now: float) -> None:
+    def _suspect_if_unavailable(self, record: Record, now: float) -> None:
         """Start the grace period of a version, unless a living member or the bucket has it."""
         if is_rollback(record):
             self._rollbacks[record.key.hash] = None
-        if self._is_held(record):
-            self._seen.add(record.key.hash)
+        if self._is_available(record):
+            self._once_available.add(record.key.hash)
         else:
             self._suspects.setdefault(record.key, now + GRACE)
 
@@ -242,61 +259,79 @@ class LostVersions:
             self.ended(key)
             return []
         before = self._placement.current(newest)
-        if self._is_held(newest):
-            self._seen.add(key.hash)
-            self._reset(key)
-            return [] if before == newest else self._announce(newest, now) + self._want(newest, now)
+        if not self._is_available(newest):
+            return self._choose_fallback(newest, before, now)
+        self._once_available.add(key.hash)
+        self._forget_decision(key)
+        if before == newest:
+            return []
+        return self._on_current_changed(newest, now) + self._download_if_wanted(newest, now)
+
+    def _choose_fallback(self, newest: Record, before: Record | None, now: float) -> Out:
+        """Replace the unavailable `newest` by an older version. `before` was current; None if none was."""
+        key = newest.key
         in_bucket = self._placement.bucket.is_source_of(key)
-        is_joining = self._membership.seeds() and len(self._membership.members()) == 1
-        if is_joining and not in_bucket:
+        if self._is_joining() and not in_bucket:
             self._awaits_members = True
-            return []  # We have not joined yet, so we know nothing about holders.
+            return []  # We know nothing about holders yet.
         out: Out = []
         fallback = None
         if in_bucket or self._has_any_holder(key):
             if key not in self._queried:
                 out += self._older_versions.request(key, now)
-            fallback = next((record for record, _ in self._older_versions.available(key)), None)
-        awaits_bucket = (
-            in_bucket and key not in self._queried and self._placement.bucket.described(key.hash) is None
-        )
-        # Wait for another grace period if the bucket or a peer has yet to supply older records, which may
-        # give a better fallback. Also wait while the newest version is arriving: several peers' partial
-        # copies may add up to a whole one.
-        if (
-            awaits_bucket
-            or self._older_versions.is_pending(key)
-            or self._transfer.is_progressing(newest, now)
-        ):
+            available = (record for record, _ in self._older_versions.available(key))
+            fallback = next(available, None)
+        if self._should_extend_grace(newest, now, in_bucket=in_bucket):
             self._queried.add(key)
             self._suspects.setdefault(key, now + GRACE)
             return out
         self._queried.discard(key)
-        if fallback == before:
-            return out
-        self._fallbacks[key] = fallback
-        out += self._announce(newest, now)
+        if fallback != before:
+            out += self._set_fallback(newest, before, fallback, now)
+        return out
+
+    def _is_joining(self) -> bool:
+        """Return whether we have seeds, but know no other member yet."""
+        return bool(self._membership.seeds()) and len(self._membership.members()) == 1
+
+    def _should_extend_grace(self, newest: Record, now: float, *, in_bucket: bool) -> bool:
+        """Return whether another grace period may give a better fallback, or the newest version itself."""
+        key = newest.key
+        was_bucket_just_asked = in_bucket and key not in self._queried
+        if was_bucket_just_asked and self._placement.bucket.described(key.hash) is None:
+            return True  # The bucket has yet to supply its older records.
+        if self._older_versions.is_pending(key):
+            return True  # A peer has yet to supply them.
+        # Several peers' partial copies may add up to a whole one.
+        return self._transfer.is_progressing(newest, now)
+
+    def _set_fallback(
+        self, newest: Record, before: Record | None, fallback: Record | None, now: float
+    ) -> Out:
+        """Make `fallback` current in place of `before`. With None, declare the artifact lost."""
+        self._fallbacks[newest.key] = fallback
+        out = self._on_current_changed(newest, now)
         # If `optimizer` falls back, readers also need the previous `model`, which was saved together with it.
-        self._earlier.changed(now)
+        self._older_version_repair.changed(now)
         if fallback is None:
             return out + self._give_up(newest, now)
         return out + self._fall_back(newest, before, fallback, now)
 
-    def _announce(self, newest: Record, now: float) -> Out:
-        """Rank the name again at once, since `_want` depends on that, and notify the other machines."""
+    def _on_current_changed(self, newest: Record, now: float) -> Out:
+        """Rank the authors of this name again, and notify the other state machines.
+
+        The ranking cannot wait for that notice, because `_download_if_wanted` depends on it.
+        """
         return [*self._rules.ranking.changed(newest, now), SurvivorChanged(newest)]
 
     def _give_up(self, newest: Record, now: float) -> Out:
         """Stop downloading an artifact of which no version can be had, and report its loss once."""
         key = newest.key
         out: Out = []
+        is_newly_lost = key.hash in self._once_available and self._placement.is_lost(key)
         # If the bucket has a version (its `sequence` is not 0), the artifact is only out of reach for now.
-        if (
-            key.hash in self._seen
-            and self._placement.is_lost(key)
-            and not self._placement.bucket.sequence(key)
-        ):
-            self._seen.remove(key.hash)
+        if is_newly_lost and not self._placement.bucket.sequence(key):
+            self._once_available.remove(key.hash)
             out.append(Tell(ArtifactLost(key.text, newest.sequence)))
         return out + self._transfer.unwant(key, now)
 
@@ -305,23 +340,27 @@ class LostVersions:
         key = newest.key
         out: Out = []
         # An author whose release we refuse as too old is still running, and can return after an upgrade.
-        may_report = key.hash in self._seen and not self._membership.is_running_refused(key.origin)
+        may_report = key.hash in self._once_available and not self._membership.is_running_refused(key.origin)
         if may_report and before is not None and before.sequence > fallback.sequence:
             out.append(Tell(VersionLost(key.text, before.sequence, fallback.sequence)))
-        self._seen.add(key.hash)
-        pending = self._transfer.wanted(key)
-        if pending is not None and pending.sequence > fallback.sequence:
+        self._once_available.add(key.hash)
+        downloading = self._transfer.wanted(key)
+        if downloading is not None and downloading.sequence > fallback.sequence:
             out += self._transfer.unwant(key, now)
-        return out + self._want(newest, now) + self._repair.published(fallback, now)
+        out += self._download_if_wanted(newest, now)
+        out += self._repair.published(fallback, now)
+        return out
 
     def _has_any_holder(self, key: ArtifactKey) -> bool:
         """Return whether we or a living member hold any version of an artifact."""
         holders = self._replica_map.latest_held(key.hash)
         return bool(self._placement.held_sequence(key) or self._placement.living(holders))
 
-    def _want(self, newest: Record, now: float) -> Out:
+    def _download_if_wanted(self, newest: Record, now: float) -> Out:
         """Request a download if we want the artifact. `Substitution` swaps in the fallback, if any."""
-        return [WantChanged(newest, wanted=True)] if self._rules.wants_now(newest, now) else []
+        if self._rules.wants_now(newest, now):
+            return [WantChanged(newest, wanted=True)]
+        return []
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -329,34 +368,59 @@ class LostVersions:
         """Decide about suspects whose grace period is over; scan the next batch of the catalog."""
         out: Out = []
         if now >= self._decide_at:
-            due = takewhile(lambda suspect: suspect[1] <= now, self._suspects.items())
-            for key, _ in list(islice(due, _BATCH)):
-                self._suspects.pop(key, None)
-                out += self._decide(key, now)
-                self._decide_at = now + _PAUSE
-        if not self._ahead and now >= self._rescan_at:
+            out += self._decide_due_suspects(now)
+        if not self._left_to_scan and now >= self._next_scan_at:
             self._begin_scan(now)
-        if self._ahead and now >= self._scan_at:
-            self._scan_at = now + _PAUSE
-            for record in filter(None, map(self._catalog.in_memory, self._ahead.take(_BATCH))):
-                if record.key in self._fallbacks:
-                    out += self._decide(record.key, now)
-                elif not self._catalog.unlisted(record):
-                    self._suspect(record, now)
+        if self._left_to_scan and now >= self._next_batch_at:
+            out += self._scan_batch(now)
+        return out
+
+    def _decide_due_suspects(self, now: float) -> Out:
+        """Decide about one batch of the suspects whose grace period is over."""
+        due = []
+        for key, grace_ends_at in islice(self._suspects.items(), _BATCH):
+            if now < grace_ends_at:
+                break
+            due.append(key)
+        out: Out = []
+        for key in due:
+            self._suspects.pop(key, None)
+            out += self._decide(key, now)
+            self._decide_at = now + _PAUSE
         return out
 
     def _begin_scan(self, now: float) -> None:
-        changed, self._changed, self._scan_at, self._rescan_at = self._changed, {}, now, NEVER
-        if None in changed:
-            self._ahead.extend(self._catalog.key_hashes())
-            return
-        self._ahead.extend(self._rollbacks)
-        for peer in filter(None, changed):
-            self._ahead.extend(self._placement.keys_of(peer))
+        """List the artifacts that the changes since the last scan may have affected."""
+        if self._needs_full_scan:
+            self._left_to_scan.extend(self._catalog.key_hashes())
+        else:
+            self._left_to_scan.extend(self._rollbacks)
+            for peer in self._changed_members:
+                self._left_to_scan.extend(self._placement.keys_of(peer))
+        self._needs_full_scan = False
+        self._changed_members = {}
+        self._next_batch_at = now
+        self._next_scan_at = NEVER
+
+    def _scan_batch(self, now: float) -> Out:
+        """Check the next artifacts of the running scan for a lost or a returned holder."""
+        self._next_batch_at = now + _PAUSE
+        out: Out = []
+        for key_hash in self._left_to_scan.take(_BATCH):
+            record = self._catalog.in_memory(key_hash)
+            if record is None:
+                continue
+            if record.key in self._fallbacks:
+                out += self._decide(record.key, now)
+            elif not self._catalog.unlisted(record):
+                self._suspect_if_unavailable(record, now)
+        return out
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        due = self._scan_at if self._ahead else self._rescan_at
+        scan_at = self._next_batch_at if self._left_to_scan else self._next_scan_at
         if not self._suspects:
-            return due
-        return min(due, max(self._decide_at, next(iter(self._suspects.values()))))
+            return scan_at
+        first_grace_ends_at = next(iter(self._suspects.values()))
+        decide_at = max(self._decide_at, first_grace_ends_at)
+        return min(scan_at, decide_at)
