@@ -4,6 +4,7 @@ inputs.py     `PeerCore` and its inputs
 machines.py   the state machines and their wiring; all state
 dispatch.py   the table of messages and notices, and `finish`, which ends every input
 on_*.py       reactions: functions that call several state machines in order
+verbs/        the requests that take several steps, such as `wait` and `rollback`
 schedule.py   the deadlines
 queries.py    everything that other packages may read
 bounds.py     the limits of the tables, which the simulator checks

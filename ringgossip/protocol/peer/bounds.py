@@ -15,45 +15,61 @@ from ringgossip.protocol.peer.machines import Machines
 
 # --- the limits -----------------------------------------------------------------------------------
 
-Size = Callable[[Any], int]
-Limit = Callable[[Machines], float]
+
+class _Table(NamedTuple):
+    """A bounded table whose size is its length."""
+
+    what: str
+    path: str  # of attributes, from `Machines`
+    limit: Callable[[Machines], float]
 
 
-def _links(m: Machines) -> float:
-    return m.settings.links.most_links
+class _CountedTable(NamedTuple):
+    """A bounded table whose size must be computed."""
+
+    what: str
+    size: Callable[[Any], int]  # takes `Machines`
+    limit: Callable[[Machines], float]
 
 
-# Bounded tables: description, attribute path, limit.
-_TABLES: tuple[tuple[str, str, Limit], ...] = (
-    ("members", "membership._table", lambda m: m.settings.membership.most_members),
-    ("links", "dialing._links", lambda m: 2 * _links(m)),
-    ("rumors", "rumors._hot", lambda m: m.settings.rumors.hot),
-    ("records being checked", "admission._checked", lambda m: 20_000),
-    ("requesters", "serving._requesters", lambda m: 2 * _links(m)),
-    ("holder sets", "replica_map._books", lambda m: 8192),
-    ("relayed holders", "relaying._reported", lambda m: 1024),
-    ("relayed message numbers", "relaying._heard", lambda m: 1024),
-    ("senders with a relay budget", "relaying._budget", lambda m: 2 * _links(m)),
-    ("wanted certificates", "asked_certificates", lambda m: 4096),
-    ("reported errors", "event_throttle._emitted_at", lambda m: 256),
-    ("unauthenticated hosts", "refusal_summary._hosts", lambda m: 1000),
-    ("comparisons", "anti_entropy._linked", lambda m: 2 * _links(m)),
+def _twice_max_links(m: Machines) -> float:
+    return 2 * m.settings.links.most_links
+
+
+_TABLES = (
+    _Table("members", "membership._table", lambda m: m.settings.membership.most_members),
+    _Table("links", "dialing._links", _twice_max_links),
+    _Table("rumors", "rumors._hot", lambda m: m.settings.rumors.hot),
+    _Table("records being checked", "admission._checked", lambda m: 20_000),
+    _Table("requesters", "serving._requesters", _twice_max_links),
+    _Table("holder sets", "replica_map._books", lambda m: 8192),
+    _Table("relayed holders", "relaying._reported", lambda m: 1024),
+    _Table("relayed message numbers", "relaying._heard", lambda m: 1024),
+    _Table("senders with a relay budget", "relaying._budget", _twice_max_links),
+    _Table("wanted certificates", "asked_certificates", lambda m: 4096),
+    _Table("reported errors", "event_throttle._emitted_at", lambda m: 256),
+    _Table("unauthenticated hosts", "refusal_summary._hosts", lambda m: 1000),
+    _Table("comparisons", "anti_entropy._linked", _twice_max_links),
 )
-# Bounded tables whose size must be computed.
-_COUNTED: tuple[tuple[str, Size, Limit], ...] = (
-    ("records awaiting a certificate", lambda m: m.admission._awaiting_count, lambda m: 4096),
-    (
+_COUNTED_TABLES = (
+    _CountedTable(
+        "records awaiting a certificate",
+        size=lambda m: m.admission._awaiting_count,
+        limit=lambda m: 4096,
+    ),
+    _CountedTable(
         "chunks queued for upload",
-        lambda m: sum([len(requester.queue) for requester in m.serving._waiting.values()]),
-        lambda m: m.settings.upload.total_queue,
+        size=lambda m: sum([len(requester.queue) for requester in m.serving._waiting.values()]),
+        limit=lambda m: m.settings.upload.total_queue,
     ),
-    (
+    _CountedTable(
         "entries in the download queues",
-        lambda m: sum(map(len, m.transfer.backlog.queue._heaps.values())),
-        lambda m: 3 * (65 + 4 * len(m.transfer.backlog.queue)),
+        size=lambda m: sum(map(len, m.transfer.backlog.queue._heaps.values())),
+        limit=lambda m: 3 * (65 + 4 * len(m.transfer.backlog.queue)),
     ),
 )
-_tables_of = attrgetter(*[path for _, path, _ in _TABLES])
+_NAMED_TABLES: tuple[_Table | _CountedTable, ...] = (*_TABLES, *_COUNTED_TABLES)
+_tables_of = attrgetter(*[table.path for table in _TABLES])
 
 # Limits of the tables that remote peers can fill, by path.
 MAX_SIZES = {
@@ -82,53 +98,62 @@ class Excess(NamedTuple):
 
 
 class Bounds:
-    """Finds the tables of one peer that exceed their limits. `usual` is the limit of unlisted tables."""
+    """Finds the tables of one peer that exceed their limits."""
 
     def __init__(self, machines: Machines) -> None:
         self._m = machines
         self._limits: list[float] = []  # cached; these settings do not change while a peer runs
         self._paths: list[str] = []
-        self._get: Callable[[Machines], Any] | None = None  # fetches the tables of all `_paths` in one call
+        self._get_tables: Callable[[Machines], Any] | None = None  # fetches all `_paths` in one call
 
     def check_named(self) -> list[Excess]:
-        """Check the tables with a description. Cheap."""
-        m, rows = self._m, (*_TABLES, *_COUNTED)
-        limits = self._limits = self._limits or [limit(m) for _, _, limit in rows]
-        sizes = [*map(len, _tables_of(m)), *[size(m) for _, size, _ in _COUNTED]]
-        if not any(map(gt, sizes, limits)):
+        """Return which of the `_NAMED_TABLES` are too large. Cheap."""
+        m = self._m
+        if not self._limits:
+            self._limits = [table.limit(m) for table in _NAMED_TABLES]
+        sizes = list(map(len, _tables_of(m)))
+        sizes += [table.size(m) for table in _COUNTED_TABLES]
+        is_any_too_large = any(map(gt, sizes, self._limits))  # faster than the loop below
+        if not is_any_too_large:
             return []
-        found = map(Excess, [row[0] for row in rows], sizes, limits)
-        return [table for table in found if table.size > table.limit]
+        return [
+            Excess(table.what, size, limit)
+            for table, size, limit in zip(_NAMED_TABLES, sizes, self._limits)
+            if size > limit
+        ]
 
-    def check_all(self, usual: int) -> list[Excess]:
-        """Check every table that is reachable through attributes."""
-        return _over(self.sizes(), MAX_SIZES, usual)
+    def check_all(self, default_limit: int) -> list[Excess]:
+        """Return which of the tables that are reachable through attributes are too large."""
+        return _excesses(self.sizes(), MAX_SIZES, default_limit)
 
-    def check_nested(self, usual: int) -> list[Excess]:
-        """Check the tables inside the entries of other tables. Slow."""
-        found: dict[str, int] = {}
+    def check_nested(self, default_limit: int) -> list[Excess]:
+        """Return which of the tables inside the entries of other tables are too large. Slow."""
+        largest: dict[str, int] = {}
         for path, size in self.sizes().items():
             if size:
-                _largest_inside(attrgetter(path)(self._m), path, found)
-        return _over(found, MAX_NESTED_SIZES, usual)
+                table = attrgetter(path)(self._m)
+                _measure_nested(table, path, largest)
+        return _excesses(largest, MAX_NESTED_SIZES, default_limit)
 
     def sizes(self) -> dict[str, int]:
         """Return the size of every table, by path."""
-        if self._get is not None:
+        if self._get_tables is not None:
             try:
-                return dict(zip(self._paths, map(len, self._get(self._m)), strict=True))
+                tables = self._get_tables(self._m)
+                return dict(zip(self._paths, map(len, tables), strict=True))
             except (AttributeError, TypeError):
                 pass  # A table's owner is gone (for example a finished digest walk), so search again.
         self._paths = find_tables(self._m)
-        self._get = attrgetter(*self._paths)
+        self._get_tables = attrgetter(*self._paths)
         return self.sizes()
 
 
-def _over(sizes: dict[str, int], limits: dict[str, int], usual: int) -> list[Excess]:
+def _excesses(sizes: dict[str, int], limits: dict[str, int], default_limit: int) -> list[Excess]:
+    """Return the tables that exceed both the default limit and their own, if they have one."""
     return [
-        Excess(f"entries in {path}", size, max(usual, limits.get(path, 0)))
+        Excess(f"entries in {path}", size, max(default_limit, limits.get(path, 0)))
         for path, size in sizes.items()
-        if size > usual and size > limits.get(path, 0)
+        if size > default_limit and size > limits.get(path, 0)
     ]
 
 
@@ -145,75 +170,88 @@ _NOT_OURS = ("signer", "_signer", "_store")
 
 @cache
 def _slots_of(kind: type) -> tuple[str, ...]:
-    names: dict[str, None] = {}
+    """Return the sorted `__slots__` of a class and its bases."""
+    names: list[str] = []
     for base in kind.__mro__:
         slots = base.__dict__.get("__slots__", ())
-        names |= dict.fromkeys((slots,) if isinstance(slots, str) else slots)
-    return tuple(sorted(names))
+        if isinstance(slots, str):
+            names.append(slots)
+        else:
+            names.extend(slots)
+    return tuple(sorted(set(names)))
 
 
-def names_of(thing: object) -> Sequence[str]:
+def _attribute_names(owner: object) -> Sequence[str]:
     """Return an object's attribute names in a deterministic order."""
-    slots = _slots_of(type(thing))  # type: ignore[arg-type]  # a type has a hash
-    others = getattr(thing, "__dict__", None)
-    return sorted({**others, **dict.fromkeys(slots)}) if others else slots
+    slots = _slots_of(type(owner))  # type: ignore[arg-type]  # a type has a hash
+    attributes = getattr(owner, "__dict__", None)
+    if not attributes:
+        return slots
+    return sorted({*attributes, *slots})
 
 
 def find_tables(root: object) -> list[str]:
     """Return the shortest attribute path, such as `serving._requesters`, to each table under `root`."""
-    found: list[str] = []
-    seen: dict[int, None] = {id(root): None}
+    paths: list[str] = []
+    seen_ids = {id(root)}
     level: list[tuple[str, object]] = [("", root)]
     for _ in range(_MAX_DEPTH + 1):  # breadth first, because the state machines refer to each other
-        inside: list[tuple[str, object]] = []
-        for path, thing in level:
-            for name in names_of(thing):
-                value: Any = getattr(thing, name, None)
-                if name in _NOT_OURS or id(value) in seen:
+        next_level: list[tuple[str, object]] = []
+        for prefix, owner in level:
+            for name in _attribute_names(owner):
+                value: Any = getattr(owner, name, None)
+                if name in _NOT_OURS or id(value) in seen_ids:
                     continue
                 if isinstance(value, _CONTAINERS):
-                    seen[id(value)] = None
-                    found.append(path + name)
+                    seen_ids.add(id(value))
+                    paths.append(prefix + name)
                 elif type(value).__module__.startswith("ringgossip."):
-                    seen[id(value)] = None
-                    inside.append((f"{path}{name}.", value))
-        level = inside
-    return found
+                    seen_ids.add(id(value))
+                    next_level.append((f"{prefix}{name}.", value))
+        level = next_level
+    return paths
 
 
-_ENTRIES = 100  # entries sampled per table; a leak is assumed to affect all entries alike
-# Caches the result of `_names_inside` for each type.
-_inner_names: dict[type, tuple[str, ...] | None] = dict.fromkeys(_CONTAINERS)
+_SAMPLED_ENTRIES = 100  # per table; a leak is assumed to affect all entries alike
+# Caches the result of `_attributes_to_measure`.
+_attributes_by_type: dict[type, tuple[str, ...] | None] = dict.fromkeys(_CONTAINERS)
 
 
-def _names_inside(kind: type) -> tuple[str, ...] | None:
-    """Return the attributes of a type that may hold tables (none if frozen); None if it is a table."""
+def _attributes_to_measure(kind: type) -> tuple[str, ...] | None:
+    """Return the attributes of a type that may hold growing tables; None if it is itself a table."""
     if issubclass(kind, _CONTAINERS):
         return None
-    ours = kind.__module__.startswith("ringgossip.") and not issubclass(kind, tuple)
-    params = getattr(kind, "__dataclass_params__", None)
-    frozen = hasattr(kind, "__frozen__") or (params is not None and params.frozen)
-    slots = [name for base in kind.__mro__ for name in base.__dict__.get("__slots__", ())]
-    return tuple(sorted(slots)) if ours and not frozen else ()
+    if not kind.__module__.startswith("ringgossip.") or _is_immutable(kind):
+        return ()
+    slots: list[str] = []
+    for base in kind.__mro__:
+        slots.extend(base.__dict__.get("__slots__", ()))
+    return tuple(sorted(slots))
 
 
-def _largest_inside(table: Any, path: str, found: dict[str, int]) -> None:
-    """Record in `found`, by path, the largest size of the tables nested in a table's entries."""
-    known = _inner_names
+def _is_immutable(kind: type) -> bool:
+    if issubclass(kind, tuple) or hasattr(kind, "__frozen__"):
+        return True
+    dataclass_params = getattr(kind, "__dataclass_params__", None)
+    return dataclass_params is not None and bool(dataclass_params.frozen)
+
+
+def _measure_nested(table: Any, path: str, largest: dict[str, int]) -> None:
+    """Record in `largest`, by path, the largest size of the tables nested in a table's entries."""
     entries: Iterable[Any] = table.values() if isinstance(table, dict) else table
-    for entry in islice(entries, _ENTRIES):
+    for entry in islice(entries, _SAMPLED_ENTRIES):
         kind = type(entry)
-        if kind not in known:
-            known[kind] = _names_inside(kind)
-        names = known[kind]
-        if names is None:
-            inside = f"{path}[]"
-            found[inside] = max(found.get(inside, 0), len(entry))
+        if kind not in _attributes_by_type:
+            _attributes_by_type[kind] = _attributes_to_measure(kind)
+        attributes = _attributes_by_type[kind]
+        if attributes is None:  # The entry is itself a table.
+            nested_path = f"{path}[]"
+            largest[nested_path] = max(largest.get(nested_path, 0), len(entry))
             if entry:
-                _largest_inside(entry, inside, found)
+                _measure_nested(entry, nested_path, largest)
             continue
-        for name in names:
+        for name in attributes:
             value = getattr(entry, name, None)
             if isinstance(value, _CONTAINERS):
-                inside = f"{path}[].{name}"
-                found[inside] = max(found.get(inside, 0), len(value))
+                nested_path = f"{path}[].{name}"
+                largest[nested_path] = max(largest.get(nested_path, 0), len(value))

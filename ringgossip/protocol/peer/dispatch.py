@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 
 class _Row(NamedTuple):
     handler: Callable[..., core.Out]
-    scope: Scope
+    scope: Scope  # the deadlines that the handler may move
 
 
 def _message(
@@ -41,12 +41,16 @@ def _notice(
 
 
 def _tagged(first: int, last: int) -> list[type[Message]]:
+    """Return the message types whose wire tags are in this range. Each subject has a range of tags."""
     return [kind for tag, kind in wire.MESSAGES.items() if first <= tag <= last]
 
 
+_ABOUT_MEMBERS = _tagged(10, 19)
+_ABOUT_CHUNKS = _tagged(50, 59)
+_ABOUT_BUCKET = _tagged(100, 109)
 _AVAILABILITY: tuple[type[wire.Have | wire.NoChunks], ...] = (wire.Have, wire.NoChunks)
 _FROM_HOLDERS = (wire.HaveMore, wire.Page, wire.Busy)
-_FROM_REQUESTERS = [kind for kind in _tagged(50, 59) if kind not in _AVAILABILITY + _FROM_HOLDERS]
+_FROM_REQUESTERS = [kind for kind in _ABOUT_CHUNKS if kind not in _AVAILABILITY + _FROM_HOLDERS]
 _ANTI_ENTROPY = (
     wire.CatalogRoot,
     wire.SetRoots,
@@ -60,101 +64,116 @@ _DIAL_BACK = (wire.Echo, wire.KnockWanted, wire.Knocked)
 _MESSAGES: dict[type, _Row] = {
     # Members and links.
     **_message(
-        _tagged(10, 19),
-        lambda m, x, peer, source, now: m.membership.receive(x, peer, source, now),
+        _ABOUT_MEMBERS,
+        lambda m, msg, peer, source, now: m.membership.receive(msg, peer, source, now),
         MEMBERSHIP,
     ),
-    **_message([wire.Hello], on_links.greeted),
-    **_message([wire.WallClock], on_links.clock_received),
-    **_message([wire.DialMe], on_members.dial_requested),
-    **_message([wire.SignalTold], on_members.signal_received),
-    **_message([wire.Certificates], on_certificates.received),
+    **_message([wire.Hello], on_links.on_hello),
+    **_message([wire.WallClock], on_links.on_wall_clock),
+    **_message([wire.DialMe], on_members.on_dial_requested),
+    **_message([wire.SignalTold], on_members.on_forwarded_signal),
+    **_message([wire.Certificates], on_certificates.on_certificates_received),
     **_message([wire.Extensions], on_certificates.extensions_received),
-    **_message([wire.NewGossipKey], lambda m, x, peer, _, now: m.key_rotation.ordered(x.order, peer, now)),
-    **_message(_DIAL_BACK, lambda m, x, peer, source, now: m.reachability.receive(x, peer, source, now)),
-    **_message([wire.ReportWanted], lambda m, x, peer, _, now: m.reports.receive(x, peer, now)),
-    **_message([wire.Report], lambda m, x, peer, _, now: m.reports.receive(x, peer, now)),
+    **_message(
+        [wire.NewGossipKey], lambda m, msg, peer, _, now: m.key_rotation.ordered(msg.order, peer, now)
+    ),
+    **_message(_DIAL_BACK, lambda m, msg, peer, source, now: m.reachability.receive(msg, peer, source, now)),
+    **_message([wire.ReportWanted], lambda m, msg, peer, _, now: m.reports.receive(msg, peer, now)),
+    **_message([wire.Report], lambda m, msg, peer, _, now: m.reports.receive(msg, peer, now)),
     # The catalog.
-    **_message([wire.News], on_records.news_received, MEMBERSHIP),
-    **_message([wire.NewsKnown], lambda m, x, peer, source, now: m.rumors.receive(x, peer, source, now)),
-    **_message([wire.Records], on_records.received, MEMBERSHIP),
-    **_message([wire.Batch], on_records.batch_received),
-    **_message([wire.BatchWanted], lambda m, x, peer, _, now: m.batches.requested(x, peer, now), MEMBERSHIP),
-    **_message(_ANTI_ENTROPY, on_records.comparison_received),
-    **_message([wire.VersionsWanted], lambda m, x, peer, _, now: m.older_versions.answer(x, peer)),
-    **_message([wire.HistoryWanted], lambda m, x, peer, _, now: m.recall.answer(x, peer, now)),
-    **_message([wire.HistoryList], lambda m, x, peer, _, now: m.recall.listed(x, peer)),
+    **_message([wire.News], on_records.on_rumor_received, MEMBERSHIP),
+    **_message([wire.NewsKnown], lambda m, msg, peer, source, now: m.rumors.receive(msg, peer, source, now)),
+    **_message([wire.Records], on_records.on_records_received, MEMBERSHIP),
+    **_message([wire.Batch], on_records.on_batch_received),
+    **_message(
+        [wire.BatchWanted], lambda m, msg, peer, _, now: m.batches.requested(msg, peer, now), MEMBERSHIP
+    ),
+    **_message(_ANTI_ENTROPY, on_records.on_anti_entropy_message),
+    **_message([wire.VersionsWanted], lambda m, msg, peer, _, now: m.older_versions.answer(msg, peer)),
+    **_message([wire.HistoryWanted], lambda m, msg, peer, _, now: m.recall.answer(msg, peer, now)),
+    **_message([wire.HistoryList], lambda m, msg, peer, _, now: m.recall.listed(msg, peer)),
     # Chunks.
     **_message(
         _FROM_HOLDERS,
-        lambda m, x, peer, source, now: m.transfer.replies.receive(x, peer, source, now),
+        lambda m, msg, peer, source, now: m.transfer.replies.receive(msg, peer, source, now),
         TRANSFERS,
     ),
     **_message(
-        _FROM_REQUESTERS, lambda m, x, peer, source, now: m.serving.receive(x, peer, source, now), TRANSFERS
+        _FROM_REQUESTERS,
+        lambda m, msg, peer, source, now: m.serving.receive(msg, peer, source, now),
+        TRANSFERS,
     ),
-    **_message(_AVAILABILITY, on_copies.availability_received, TRANSFERS),
+    **_message(_AVAILABILITY, on_copies.on_chunk_availability, TRANSFERS),
     # Copies.
-    **_message([wire.Holding], on_copies.holding_received, TRANSFERS),
-    **_message([wire.HoldingsDigest], on_copies.holdings_received, MEMBERSHIP),
-    **_message([wire.HoldingsWanted, wire.HoldingsList], on_copies.holdings_received),
-    **_message([wire.AbsentHolder], lambda m, x, peer, _, now: m.awaiting.reported(x, peer, now)),
-    **_message([wire.Relayed], on_copies.relayed),
-    **_message([wire.PledgeWanted], lambda m, x, peer, _, now: m.eviction.receive(x, peer, now)),
-    **_message([wire.Pledged], on_copies.pledged),
-    **_message([wire.VerifyWanted], lambda m, x, peer, _, now: m.verification.receive(x, peer)),
-    **_message([wire.Verified], lambda m, x, peer, _, now: m.verification.receive(x, peer)),
-    **_message([wire.PlaceWanted], on_copies.location_requested),
+    **_message([wire.Holding], on_copies.on_holdings_update, TRANSFERS),
+    **_message([wire.HoldingsDigest], on_copies.on_holdings_message, MEMBERSHIP),
+    **_message([wire.HoldingsWanted, wire.HoldingsList], on_copies.on_holdings_message),
+    **_message([wire.AbsentHolder], lambda m, msg, peer, _, now: m.awaiting.reported(msg, peer, now)),
+    **_message([wire.Relayed], on_copies.on_relayed_holdings),
+    **_message([wire.PledgeWanted], lambda m, msg, peer, _, now: m.eviction.receive(msg, peer, now)),
+    **_message([wire.Pledged], on_copies.on_pledge_answered),
+    **_message([wire.VerifyWanted], lambda m, msg, peer, _, now: m.verification.receive(msg, peer)),
+    **_message([wire.Verified], lambda m, msg, peer, _, now: m.verification.receive(msg, peer)),
+    **_message([wire.PlaceWanted], on_copies.on_location_requested),
     **_message(
-        [wire.Placed], lambda m, x, peer, _, now: m.shared_storage.placed(peer, x.entry, x.place, now)
+        [wire.Placed], lambda m, msg, peer, _, now: m.shared_storage.placed(peer, msg.entry, msg.place, now)
     ),
-    **_message(_tagged(100, 109), lambda m, x, peer, _, now: m.bucket.receive(x, peer, now)),
+    **_message(_ABOUT_BUCKET, lambda m, msg, peer, _, now: m.bucket.receive(msg, peer, now)),
     # Requests.
-    **_message([wire.Offer], lambda m, x, peer, _, now: m.offers.heard(x, peer, now)),
-    **_message([wire.EarlierOffer], on_copies.earlier_offered),
-    **_message([wire.OfferAnswered], on_copies.offer_answered),
-    **_message([wire.SyncWanted], lambda m, x, peer, _, now: m.offers.list_for(x, peer, now)),
-    **_message([wire.SyncDone], lambda m, x, peer, _, now: m.requests.list_heard(peer, x, now)),
+    **_message([wire.Offer], lambda m, msg, peer, _, now: m.offers.heard(msg, peer, now)),
+    **_message([wire.EarlierOffer], on_copies.on_older_version_offered),
+    **_message([wire.OfferAnswered], on_copies.on_offer_answered),
+    **_message([wire.SyncWanted], lambda m, msg, peer, _, now: m.offers.list_for(msg, peer, now)),
+    **_message([wire.SyncDone], lambda m, msg, peer, _, now: m.requests.list_heard(peer, msg, now)),
 }
 
 _IGNORE = _Row(lambda *_: [], MEMBERSHIP)
 
 # Handlers take (machines, notice, now).
 _NOTICES: dict[type, _Row] = {
-    **_notice(core.NeedLink, lambda m, x, now: m.dialing.need(x.peer, now)),
-    **_notice(core.MemberUp, on_members.up),
-    **_notice(core.MemberDown, on_members.down),
-    **_notice(core.MemberReached, lambda m, x, now: on_members.try_again(m, x.peer, now)),
-    **_notice(core.MetadataChanged, on_members.metadata_changed),
-    **_notice(core.LimitsReached, on_members.limits_reached),
-    **_notice(core.RouteFailed, on_members.route_failed),
-    **_notice(core.RouteWorked, on_members.route_worked),
-    **_notice(core.LimitHit, on_members.limit_hit),
-    **_notice(core.NeedCertificate, on_certificates.needed),
-    **_notice(core.CertificateReceived, lambda m, x, now: on_certificates.arrived(m, x.certificate, now)),
-    **_notice(core.HeartbeatReceived, on_records.heartbeat, MEMBERSHIP),
-    **_notice(core.WantChanged, on_records.want_changed),
-    **_notice(core.RankChanged, on_records.rank_changed),
-    **_notice(core.Expired, on_records.expired),
-    **_notice(core.Retired, lambda m, x, now: on_records.ended(m, x.record, now)),
-    **_notice(core.Rescanned, on_copies.rescanned),
-    **_notice(core.SurvivorChanged, on_records.survivor_changed),
-    **_notice(core.OlderVersionKnown, lambda m, x, now: m.survivors.older_version_known(x.record.key, now)),
+    **_notice(core.NeedLink, lambda m, notice, now: m.dialing.need(notice.peer, now)),
+    **_notice(core.MemberUp, on_members.on_member_up),
+    **_notice(core.MemberDown, on_members.on_member_down),
+    **_notice(core.MemberReached, lambda m, notice, now: on_members.retry_peer(m, notice.peer, now)),
+    **_notice(core.MetadataChanged, on_members.on_metadata_changed),
+    **_notice(core.LimitsReached, on_members.on_keep_limits_reached),
+    **_notice(core.RouteFailed, on_members.on_route_failed),
+    **_notice(core.RouteWorked, on_members.on_route_worked),
+    **_notice(core.LimitHit, on_members.on_resource_limit_hit),
+    **_notice(core.NeedCertificate, on_certificates.on_certificate_needed),
+    **_notice(
+        core.CertificateReceived,
+        lambda m, notice, now: on_certificates.store_certificate(m, notice.certificate, now),
+    ),
+    **_notice(core.HeartbeatReceived, on_records.on_heartbeat, MEMBERSHIP),
+    **_notice(core.WantChanged, on_records.on_want_changed),
+    **_notice(core.RankChanged, on_records.on_rank_changed),
+    **_notice(core.Expired, on_records.on_record_expired),
+    **_notice(core.Retired, lambda m, notice, now: on_records.ended(m, notice.record, now)),
+    **_notice(core.Rescanned, on_copies.on_artifact_rescanned),
+    **_notice(core.SurvivorChanged, on_records.on_survivor_changed),
+    **_notice(
+        core.OlderVersionKnown, lambda m, notice, now: m.survivors.older_version_known(notice.record.key, now)
+    ),
     **_notice(core.RemoveCopy, on_copies.remove),
     **_notice(
-        core.ReadableHere, lambda m, x, now: m.requests.answered(m.me, entry_of(x.record), "present", now)
+        core.ReadableHere,
+        lambda m, notice, now: m.requests.answered(m.me, entry_of(notice.record), "present", now),
     ),
-    **_notice(core.UnreadableHere, on_copies.unreadable_here),
-    **_notice(core.BucketNeeded, lambda m, x, now: m.bucket.fetches.needed(x, now)),
-    **_notice(core.BucketVersionsNeeded, lambda m, x, now: m.bucket.discovery.describe(x.key.hash, now)),
-    **_notice(core.BucketProgressed, on_records.bucket_progressed),
-    **_notice(core.BucketRead, on_bucket.read),
-    **_notice(core.BucketChanged, on_bucket.changed),
+    **_notice(core.UnreadableHere, on_copies.on_shared_copy_unreadable),
+    **_notice(core.BucketNeeded, lambda m, notice, now: m.bucket.fetches.needed(notice, now)),
+    **_notice(
+        core.BucketVersionsNeeded, lambda m, notice, now: m.bucket.discovery.describe(notice.key.hash, now)
+    ),
+    **_notice(core.BucketProgressed, on_records.on_bucket_progressed),
+    **_notice(core.BucketRead, on_bucket.on_objects_read),
+    **_notice(core.BucketChanged, on_bucket.on_contents_changed),
 }
 
 # TLS authenticates the sender on a link, but a datagram proves only cluster membership. Datagrams may
 # therefore carry only probes, signed data and harmless messages.
-_LINKS_ONLY = frozenset(kind for tag, kind in wire.MESSAGES.items() if tag in (1, 3) or tag >= 30)
+_FIRST_TAG_AFTER_RUMORS = 30
+_LINKS_ONLY = frozenset([wire.Hello, wire.CatalogRoot, *_tagged(_FIRST_TAG_AFTER_RUMORS, max(wire.MESSAGES))])
 
 # The outputs that state machines react to; all others concern only the driver.
 _OBSERVED = frozenset((*_NOTICES, core.Tell, core.Published, core.PublishRefused))
@@ -165,13 +184,10 @@ def receive(
 ) -> list[core.Effect]:
     """Check that a message may come by this route, pass it to its handler, and finish the input."""
     kind = type(message)
-    if isinstance(source, Address):
+    if isinstance(source, Address):  # a datagram
+        # Links need no such check, because TLS verifies the certificate.
         if m.membership.is_muted(sender):
-            if m.membership.is_refused(sender) and m.valid_certificate(sender) is not None:
-                return finish(m, m.membership.refused_heard(sender, now), now)
-            # Links need no such check, because TLS verifies the certificate.
-            reason = on_certificates.why_invalid(m, sender)
-            return finish(m, on_links.outsider_refused(m, str(source), reason, now), now)
+            return finish(m, _refuse_muted_sender(m, sender, source, now), now)
         if kind in _LINKS_ONLY:
             # Any holder of the gossip key could forge the sender of a datagram.
             reason = f"sent {kind.__name__} as a datagram"
@@ -179,15 +195,24 @@ def receive(
     else:
         if m.dialing.peer_of(source) != sender:
             if source in m.links_on_hold:
-                return finish(m, on_links.spoke_on_hold(m, source, message, now), now)
+                return finish(m, on_links.on_message_while_on_hold(m, source, message, now), now)
             return []  # a late message on a link that was replaced
         m.transfer.heard(sender, now)
     handler, scope = _MESSAGES.get(kind, _IGNORE)
     try:
         out = handler(m, message, sender, source, now)
     except PeerMisbehaved as error:
-        out, scope = on_members.misbehaved(m, sender, str(error), now), ALL
+        out = on_members.misbehaved(m, sender, str(error), now)
+        scope = ALL
     return finish(m, out, now, scope)
+
+
+def _refuse_muted_sender(m: Machines, sender: PeerId, address: Address, now: float) -> core.Out:
+    """Handle a datagram from a member whose release is too old, or whose certificate has ended."""
+    if m.membership.is_refused(sender) and m.valid_certificate(sender) is not None:
+        return m.membership.refused_heard(sender, now)
+    reason = on_certificates.why_invalid(m, sender)
+    return on_links.on_outsider_refused(m, str(address), reason, now)
 
 
 def finish(m: Machines, out: core.Out, now: float, scope: Scope = ALL) -> list[core.Effect]:
@@ -196,28 +221,35 @@ def finish(m: Machines, out: core.Out, now: float, scope: Scope = ALL) -> list[c
     A notice's effects take its position in `out`, so they precede later items that were decided before them.
     If a notice may undo what another state machine is about to decide, finish it before calling that machine.
     """
-    if scope:
+    if scope is not MEMBERSHIP:
         m.schedule.touch(scope)
     for item in out:
         if type(item) in _OBSERVED:
-            break
-    else:
-        effects: list[Any] = out
-        return effects
-    effects, events = [], list[Event]()
+            return _dispatch(m, out, now)
+    effects: list[Any] = out  # It has no notices.
+    return effects
+
+
+def _dispatch(m: Machines, out: core.Out, now: float) -> list[core.Effect]:
+    """Let the state machines react to the notices and events in `out`; return the effects."""
+    effects: list[core.Effect] = []
+    events: list[Event] = []
     _expand(m, out, effects, events, now)
     # Transfer events may decide the outcome of a sync or an offer.
     for event in events:
         m.schedule.touch(ALL)
-        more = m.requests.observe(event, now)
+        reactions = m.requests.observe(event, now)
         if isinstance(event, ArtifactRejected):
-            more += m.offers.failed(event)
-        _expand(m, more, effects, [], now)
+            reactions += m.offers.failed(event)
+        _expand(m, reactions, effects, [], now)
     return effects
 
 
 def _expand(m: Machines, out: core.Out, effects: list[Any], events: list[Event], now: float) -> None:
-    """Append `out` to `effects`, replacing each notice by what its handler returns, depth first."""
+    """Append `out` to `effects`, replacing each notice by what its handler returns, depth first.
+
+    The events among the effects are also appended to `events`.
+    """
     for item in out:
         row = _NOTICES.get(type(item))
         if row is None:
@@ -225,9 +257,11 @@ def _expand(m: Machines, out: core.Out, effects: list[Any], events: list[Event],
             if type(item) is core.Tell:
                 events.append(item.event)
             elif isinstance(item, core.Published | core.PublishRefused) and item.ticket < 0:
+                # A task, such as a rollback, publishes with its ticket negated, and awaits this answer.
                 m.tasks.resume(-item.ticket, item, now)
             continue
-        if row.scope:
+        if row.scope is not MEMBERSHIP:
             m.schedule.touch(row.scope)
-        if more := row.handler(m, item, now):
-            _expand(m, more, effects, events, now)
+        reactions = row.handler(m, item, now)
+        if reactions:
+            _expand(m, reactions, effects, events, now)

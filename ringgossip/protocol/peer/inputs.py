@@ -87,7 +87,9 @@ class PeerCore:
             nonce=nonce, restored=restored, rng=rng, now=now, choose=choose,
         )  # fmt: skip
         self.query = Queries(self.machines)
-        self.me, self.name, self.counters = self.machines.me, self.machines.name, self.machines.counters
+        self.me = self.machines.me
+        self.name = self.machines.name
+        self.counters = self.machines.counters
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -107,7 +109,10 @@ class PeerCore:
         # and the neighbours would keep their copies for a download that no longer exists.
         for machine in due:
             effects += finish(m, machine.wake(now), now, scope)
-        out = on_records.compared(m, on_copies.drop_superseded(m, now), now) if scope is ALL else []
+        out: Out = []
+        if scope is ALL:
+            out += on_copies.drop_superseded(m, now)
+            out += on_records.resume_publishing(m, now)
         return effects + finish(m, out, now, scope)
 
     def next_wakeup(self) -> float:
@@ -123,33 +128,44 @@ class PeerCore:
         m.bucket.start(now)
         m.batches.start(now)
         m.earlier.changed(now)
-        proof = m.catalog.revocation(m.signer.certificate)
-        out: Out = [] if proof is None else on_certificates.ours_ended(m, proof)
-        out += [PersistCertificate(m.signer.certificate.der), *m.membership.start(now)]
+        out: Out = []
+        revocation = m.catalog.revocation(m.signer.certificate)
+        if revocation is not None:
+            out += on_certificates.on_own_revocation(m, revocation)
+        out.append(PersistCertificate(m.signer.certificate.der))
+        out += m.membership.start(now)
         m.survivors.check_all(now)
-        has_many = bool(rest_after(len(m.catalog)))
+        out += self._scan_restored_catalog(now)
+        return finish(m, out, now)
+
+    def _scan_restored_catalog(self, now: float) -> Out:
+        """Start the downloads that need not wait for the first rescan, and have ended records archived."""
+        m = self.machines
+        out: Out = []
+        is_large_catalog = bool(rest_after(len(m.catalog)))
         for record in m.catalog.records():
             if m.catalog.unlisted(record):
                 m.archiving.consider(record, now)
                 continue
             # Many small files would delay our first answer. The first rescan finds them, in batches.
-            can_wait = has_many and record.size <= SMALL_BYTES and not KINDS[record.kind].essential
+            can_wait = is_large_catalog and record.size <= SMALL_BYTES and not KINDS[record.kind].essential
             if can_wait or m.inventory.holds(record):
                 continue
-            # Backup holders are chosen by the rescan that follows once membership has settled.
-            is_for_us = not m.rules.is_backup_copy(record) or m.rules.is_asked(record)
-            if is_for_us and m.rules.wants_now(record, now):
+            if m.rules.is_backup_copy(record) and not m.rules.is_asked(record):
+                continue  # Backup holders are chosen by the rescan that follows once membership has settled.
+            if m.rules.wants_now(record, now):
                 out += m.transfer.want(record, now)
-        return finish(m, out, now)
+        return out
 
     def leave(self, now: float) -> list[Effect]:
         """Announce that this node is leaving. The driver stops soon afterwards."""
         m = self.machines
         out = m.rumors.broadcast_own()  # Of several records in a row, only the first was sent at once.
         out += m.replica_map.send_updates(now)  # Repair waits for us only if our copies are known.
-        return finish(
-            m, out + m.remembered.store(now) + m.membership.leave(now) + m.serving.account.close(), now
-        )
+        out += m.remembered.store(now)
+        out += m.membership.leave(now)
+        out += m.serving.account.close()
+        return finish(m, out, now)
 
     def set_seeds(self, source: str, addresses: Iterable[Address], now: float) -> list[Effect]:
         """Replace the seeds that `source` supplies, and dial the new ones. Call it only after `start`."""
@@ -159,17 +175,18 @@ class PeerCore:
     def change_facts(self, facts: MemberFacts, now: float) -> list[Effect]:
         """Update this node's metadata, and re-evaluate the policy."""
         m = self.machines
-        before = m.rules.facts()
+        old_metadata = m.rules.facts()
         m.rules.change_facts(facts)
-        return finish(m, on_members.facts_changed(m, before, now), now)
+        return finish(m, on_members.advertise_if_changed(m, old_metadata, now), now)
 
     def change_rules(self, settings: RuleSettings, now: float) -> list[Effect]:
         """Apply a reloaded configuration. With `keep:`, call `delivery_checked` for every path again."""
         m = self.machines
         m.needs.clear()
-        before, keep = m.rules.facts(), m.rules.settings.keep
+        old_metadata = m.rules.facts()
+        old_keep = m.rules.settings.keep
         out = m.rules.change_settings(settings, now)
-        if settings.keep != keep:
+        if settings.keep != old_keep:
             m.eviction.keep_reloaded(now)
         m.keep.tick(now)
         m.retention_rules.changed(None, now)
@@ -177,7 +194,8 @@ class PeerCore:
         out += m.serving.set_limits(settings.bandwidth.send_bytes_per_second, settings.budget, now)
         m.forwarding.change(settings.forward, now)
         out += m.transfer.set_limits(settings.bandwidth.receive_bytes_per_second, now)
-        return finish(m, out + on_members.facts_changed(m, before, now), now)
+        out += on_members.advertise_if_changed(m, old_metadata, now)
+        return finish(m, out, now)
 
     def delivery_checked(
         self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
@@ -189,8 +207,10 @@ class PeerCore:
     def fetch_earlier(self, record: Record, now: float) -> list[Effect]:
         """Download a verified earlier version and keep it, unless this node has removed it before."""
         m = self.machines
-        is_due = m.earlier.wants(record) and m.rules.may_receive(record)
-        return finish(m, m.earlier.fetch(record, now) if is_due else [], now)
+        out: Out = []
+        if m.earlier.wants(record) and m.rules.may_receive(record):
+            out += m.earlier.fetch(record, now)
+        return finish(m, out, now)
 
     def day_changed(self, day: int, now: float) -> list[Effect]:
         """Set the current day, in days since 1970-01-01, which resets the byte budgets."""
@@ -206,24 +226,30 @@ class PeerCore:
         out += m.clock.read(wall, now)
         m.remembered.clock_read(now)
         m.keep.tick(now)
-        return finish(m, out + m.expiry.clock_changed(now), now)
+        out += m.expiry.clock_changed(now)
+        return finish(m, out, now)
 
     def disk_changed(self, disk: DiskUse | None, now: float) -> list[Effect]:
         """Apply a new disk usage reading; None means unknown."""
         m = self.machines
-        before, was = m.rules.facts(), m.rules.disk
+        old_metadata = m.rules.facts()
+        old_disk = m.rules.disk
         m.trash.disk_measured(disk, now)
-        disk = m.trash.as_free(disk)
-        out = m.rules.disk_changed(disk, now)
+        new_disk = m.trash.as_free(disk)  # The policy counts the trash as free space.
+        out = m.rules.disk_changed(new_disk, now)
         m.undo.disk_measured(now)
         m.eviction.disk_measured(now)
         out += m.backups.disk_measured(now)
         for record in m.growing.disk_measured():
             out += m.flags.forget_eviction(record.key)
-            out += m.transfer.want(record, now) if m.rules.wants_now(record, now) else []
-        if disk is not None and was is not None and disk.free > was.free:
-            out += m.transfer.room_made(disk.free - was.free, now)
-        return finish(m, out + on_members.facts_changed(m, before, now), now)
+            if m.rules.wants_now(record, now):
+                out += m.transfer.want(record, now)
+        if new_disk is not None and old_disk is not None:
+            freed_bytes = new_disk.free - old_disk.free
+            if freed_bytes > 0:
+                out += m.transfer.room_made(freed_bytes, now)
+        out += on_members.advertise_if_changed(m, old_metadata, now)
+        return finish(m, out, now)
 
     def acquaint(self, metas: tuple[NodeMetadata, ...], now: float) -> None:
         """Load these members as alive without a join, for simulations that start with a formed cluster."""
@@ -259,7 +285,8 @@ class PeerCore:
     def request(self, ticket: int, request: Request, now: float) -> list[Effect]:
         """Start a request of `protocol/requests/answers.py`; `Answered` ends it. `ticket` is positive."""
         m = self.machines
-        m.tasks.start(ticket, TASKS[type(request)](m, ticket, request), now)
+        create_task = TASKS[type(request)]
+        m.tasks.start(ticket, create_task(m, ticket, request), now)
         return self.wake(now)
 
     def cancel(self, ticket: int, now: float) -> list[Effect]:
@@ -300,14 +327,14 @@ class PeerCore:
     def need_copies(self, record: Record, copies: int, tried: dict[PeerId, None], now: float) -> list[Effect]:
         """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""
         m = self.machines
-        return finish(
-            m, m.announcing.notify_all(record.key) + m.placement.offer_to_skipped(record, copies, tried), now
-        )
+        out = m.announcing.notify_all(record.key)
+        out += m.placement.offer_to_skipped(record, copies, tried)
+        return finish(m, out, now)
 
     def bucket_done(self, ticket: int, result: Result, now: float) -> list[Effect]:
         """Handle the result of `UseBucket`."""
         m = self.machines
-        effects = finish(m, on_bucket.done(m, ticket, result, now), now)
+        effects = finish(m, on_bucket.on_job_done(m, ticket, result, now), now)
         return effects + finish(m, m.drain.wake(now), now)  # The copies are counted by now.
 
     def copy_verified(self, record: Record, intact: bool, now: float) -> list[Effect]:
@@ -344,14 +371,15 @@ class PeerCore:
         """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies.
 
         `awaits_more` keeps the drain open while the driver publishes. It then repeats the call without it.
-        See `replicas/redundancy/drain.py` for `is_stop` and `is_brief`. After a stop the others await this node, unless
-        `is_last` says that its machine may not return.
+        See `replicas/redundancy/drain.py` for `is_stop` and `is_brief`. After a stop the others await this
+        node, unless `is_last` says that its machine may not return.
         """
         m = self.machines
         m.announcing.check_now(now)
         out = m.drain.set_leaving(True, now, will_return=is_stop and not is_last)
         out += m.bucket.drain(now, is_brief)
-        return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more, is_stop, is_brief), now)
+        out += m.drain.begin(ticket, seconds, now, awaits_more, is_stop, is_brief)
+        return finish(m, out, now)
 
     def drain_relies_on(self, originals: Iterable[Record], now: float) -> list[Effect]:
         """Have the running drain confirm these versions of other authors; see `query.is_confirmed`."""
@@ -361,11 +389,13 @@ class PeerCore:
     def signal(self, event: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""
         m = self.machines
-        out = on_members.signalled(m, event, now)
-        peer = None if event.node_id == self.name else m.membership.peer_named(event.node_id)
+        out = on_members.on_signal(m, event, now)
+        if event.node_id == self.name:
+            return finish(m, out, now)
+        peer = m.membership.peer_named(event.node_id)
         if peer is not None:
-            word = next(word for word, kind in SIGNALS.items() if type(event) is kind)
-            out += m.unsent.say(peer, SignalTold(word, event.node_id, event.config_key))
+            signal_name = next(name for name, kind in SIGNALS.items() if type(event) is kind)
+            out += m.unsent.say(peer, SignalTold(signal_name, event.node_id, event.config_key))
         return finish(m, out, now)
 
     # --- links ------------------------------------------------------------------------------------
@@ -388,7 +418,9 @@ class PeerCore:
         m = self.machines
         m.links_on_hold.pop(link, None)
         peer = m.dialing.link_broken(link, now)
-        return finish(m, [] if peer is None else on_members.link_gone(m, peer, now), now)
+        if peer is None:
+            return finish(m, [], now)
+        return finish(m, on_members.on_link_gone(m, peer, now), now)
 
     def dial_failed(self, address: Address, peer: PeerId | None, reason: str, now: float) -> list[Effect]:
         """Handle a dial that got no answer or reached the wrong peer."""
@@ -396,13 +428,15 @@ class PeerCore:
         out = m.dialing.dial_failed(address, peer, reason, now)
         if peer is None:
             out += m.remembered.dial_failed(address)
-        return finish(m, out + m.membership.dial_failed(address, peer, now), now)
+        out += m.membership.dial_failed(address, peer, now)
+        return finish(m, out, now)
 
     def ask_reachability(self, again: bool, now: float) -> list[Effect]:
         """Start a dial-back test or, with `again`, resend its missing echoes; see `reachability.py`."""
         m = self.machines
-        ask = m.reachability.ask_again if again else m.reachability.ask
-        return finish(m, ask(), now)
+        if again:
+            return finish(m, m.reachability.ask_again(), now)
+        return finish(m, m.reachability.ask(), now)
 
     def knocked(self, peer: PeerId, request: int, reason: str, clock: int, now: float) -> list[Effect]:
         """Handle the result of a dial-back that `peer` requested; `reason` is empty on success."""
@@ -421,7 +455,8 @@ class PeerCore:
     def link_measured(self, peer: PeerId, rtt: float, now: float) -> None:
         """Record the round-trip time of a peer's current link, in seconds."""
         m = self.machines
-        if (source := m.transfer.scheduler.sources.get(peer)) is not None:
+        source = m.transfer.scheduler.sources.get(peer)
+        if source is not None:
             source.rtt = rtt
         m.serving.link_measured(peer, rtt)
 
@@ -445,7 +480,8 @@ class PeerCore:
         out: Out = []
         if not m.breakers.has_failures(peer, BY_BULK):
             out.append(Tell(BulkConnectionFailed(m.membership.name_of(peer), reason)))
-        return finish(m, [*out, RouteFailed(peer, BY_BULK, reason, in_use)], now)
+        out.append(RouteFailed(peer, BY_BULK, reason, in_use))
+        return finish(m, out, now)
 
     # --- messages ---------------------------------------------------------------------------------
 
@@ -464,7 +500,7 @@ class PeerCore:
     def outsider_refused(self, address: str, reason: str, now: float) -> list[Effect]:
         """Record the refusal of a non-member that we dialled, or that was a member until recently."""
         m = self.machines
-        return finish(m, on_links.outsider_refused(m, address, reason, now), now)
+        return finish(m, on_links.on_outsider_refused(m, address, reason, now), now)
 
     def keys_refused(self, address: str, name: str, reason: str, now: float) -> list[Effect]:
         """Report that a member that we dialled accepts none of our gossip keys."""
@@ -485,15 +521,18 @@ class PeerCore:
     def records_verified(self, batch: int, reasons: tuple[str | None, ...], now: float) -> list[Effect]:
         """Handle the result of `VerifyRecords`."""
         m = self.machines
-        return finish(m, on_records.verified(m, batch, reasons, now), now)
+        return finish(m, on_records.on_records_verified(m, batch, reasons, now), now)
 
     def publish(self, draft: Draft, now: float) -> list[Effect]:
         """Publish content that the store has prepared; `Published` or `PublishRefused` answers."""
         m = self.machines
-        out = m.bucket.awaited(draft.kind, draft.name, now) if m.bucket.is_loading() else []
+        out: Out = []
+        if m.bucket.is_loading():
+            out += m.bucket.awaited(draft.kind, draft.name, now)
         if not draft.scanned:  # A scan may have published the same content just before.
             out += m.announcing.notify_all(ArtifactKey(draft.kind, m.name, draft.name))
-        return finish(m, out + m.authorship.publish(draft, now), now)
+        out += m.authorship.publish(draft, now)
+        return finish(m, out, now)
 
     def withdraw(
         self, ticket: int, key: ArtifactKey, now: float, renamed: bool = False, up_to: int | None = None
@@ -502,8 +541,12 @@ class PeerCore:
         m = self.machines
         if up_to is not None:
             return finish(m, m.authorship.end_older(ticket, key, up_to, now), now)
-        known = m.catalog.get(key) if renamed else None
-        end = Life(renamed=renamed, history_from=0 if known is None else known.life.history_from)
+        history_from = 0
+        if renamed:  # The old name keeps its history.
+            newest = m.catalog.get(key)
+            if newest is not None:
+                history_from = newest.life.history_from
+        end = Life(renamed=renamed, history_from=history_from)
         return finish(m, m.authorship.withdraw(ticket, key, now, end), now)
 
     def mark_renamed(self, record: Record, now: float) -> list[Effect]:
@@ -533,7 +576,7 @@ class PeerCore:
             raise UsageError(f"this is not an order of the cluster's authority: {error}") from None
         if not order.retires:
             raise UsageError(f"this is a certificate of {order.name}, not a retirement order")
-        return order, finish(m, on_certificates.arrived(m, order, now), now)
+        return order, finish(m, on_certificates.store_certificate(m, order, now), now)
 
     def new_gossip_key(self, order: bytes, now: float) -> list[Effect]:
         """Start a gossip key rotation.
@@ -564,16 +607,17 @@ class PeerCore:
     def extension_found(self, order: bytes, now: float) -> list[Effect]:
         """Apply and spread an extension order from a handshake or a bucket. An invalid one is ignored."""
         m = self.machines
-        return finish(m, on_certificates.extend(m, [order], None, now)[0], now)
+        out, _fault = on_certificates.apply_extensions(m, [order], None, now)
+        return finish(m, out, now)
 
     def record_persisted(self, record: Record, now: float) -> list[Effect]:
         """Handle a persisted record. If it is our own, admit and announce it."""
         m = self.machines
-        return finish(m, on_records.persisted(m, record, now), now)
+        return finish(m, on_records.on_record_persisted(m, record, now), now)
 
     def records_archived(self, records: Sequence[Record] | None, now: float) -> list[Effect]:
         """Handle the records of `ArchiveRecords` that were stored; None if the write failed."""
-        on_records.archived(self.machines, records, now)
+        on_records.on_records_archived(self.machines, records, now)
         return finish(self.machines, [], now)
 
     def persist_failed(self, record: Record, reason: str, now: float) -> list[Effect]:
@@ -586,7 +630,7 @@ class PeerCore:
     def finalised(self, record: Record, path: str, now: float) -> list[Effect]:
         """Handle a downloaded copy that is now verified and visible."""
         m = self.machines
-        return finish(m, on_copies.finalised(m, record, path, now), now)
+        return finish(m, on_copies.on_download_finalised(m, record, path, now), now)
 
     def rejected(self, record: Record, reason: str, final: bool, now: float) -> list[Effect]:
         """Handle a download that could not be finalised."""
@@ -604,15 +648,15 @@ class PeerCore:
         With `deleted`, the user removed the source of our own version; it is then pulled only on request.
         """
         m = self.machines
-        return finish(m, on_copies.lost(m, record, reason, now, deleted), now)
+        return finish(m, on_copies.on_copy_lost(m, record, reason, now, deleted), now)
 
     def copy_found(self, record: Record, now: float) -> list[Effect]:
         """Handle an unindexed file that the store verified to be a copy of this version."""
         m = self.machines
-        return finish(m, on_copies.found(m, record, now), now)
+        return finish(m, on_copies.on_copy_found(m, record, now), now)
 
     def source_deleted(self, record: Record, now: float) -> list[Effect]:
-        """The user deleted the source of our version: release our copy once the version is safe."""
+        """Release our copy of a version whose source the user deleted, once the version is safe."""
         m = self.machines
         if m.bucket.uploads.hurry_if_ours(record, now):
             return finish(m, [], now)  # Otherwise we would download it again, to upload it.
@@ -668,10 +712,11 @@ class PeerCore:
         """Handle a chunk or a run that was verified and written."""
         m = self.machines
         m.count("chunk_bytes_received", length)
-        before = m.transfer.bodies.chunk_bytes_not_received
-        chunks = m.transfer.bodies.chunks_in(root, index, length)
-        out = m.transfer.bodies.chunk_stored(peer, request, root, index, length, now)
-        m.count("chunk_bytes_not_received", m.transfer.bodies.chunk_bytes_not_received - before)
+        bodies = m.transfer.bodies
+        not_received_before = bodies.chunk_bytes_not_received
+        chunks = bodies.chunks_in(root, index, length)
+        out = bodies.chunk_stored(peer, request, root, index, length, now)
+        m.count("chunk_bytes_not_received", bodies.chunk_bytes_not_received - not_received_before)
         for chunk in chunks:
             m.serving.chunk_held(root, chunk, now)
         return finish(m, out, now, TRANSFERS)
@@ -704,9 +749,9 @@ class PeerCore:
         m.count("chunk_bytes_sent", length)
         if m.rules.is_outside(peer):
             m.count("bytes_sent_to_other_zones", length)
-        before = m.serving.chunk_bytes_not_sent
+        not_sent_before = m.serving.chunk_bytes_not_sent
         out = m.serving.chunk_sent(peer, request, index, length, now, seconds)
-        m.count("chunk_bytes_not_sent", m.serving.chunk_bytes_not_sent - before)
+        m.count("chunk_bytes_not_sent", m.serving.chunk_bytes_not_sent - not_sent_before)
         return finish(m, out, now, TRANSFERS)
 
     def chunk_unreadable(

@@ -1,7 +1,8 @@
 """Reactions to the bucket: what was read from it, changes of what it has, and who has access to it."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import CopyConfirmed
 from ringgossip.identity import Address
@@ -15,59 +16,84 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
 
-def done(m: Machines, ticket: int, result: Result, now: float) -> Out:
+def on_job_done(m: Machines, ticket: int, result: Result, now: float) -> Out:
     """Handle the result of a job, and advertise our access if it has changed."""
     first_read = m.bucket.first_read
-    had_read = first_read.has_read_selected(), first_read.is_loaded
+    had_read_selected = first_read.has_read_selected()
+    was_loaded = first_read.is_loaded
     out = m.bucket.done(ticket, result, now)
-    if had_read != (first_read.has_read_selected(), first_read.is_loaded):
+    has_progressed = first_read.has_read_selected() != had_read_selected or first_read.is_loaded != was_loaded
+    if has_progressed:
         m.keep.tick(now)  # Fetches begin now.
-    if (ability := m.bucket.ability()) != m.rules.bucket_ability:
-        before, m.rules.bucket_ability = m.rules.facts(), ability
-        out += on_members.facts_changed(m, before, now) + on_members.access_changed(m, m.me, now)
+    ability = m.bucket.ability()
+    if ability != m.rules.bucket_ability:
+        old_metadata = m.rules.facts()
+        m.rules.bucket_ability = ability
+        out += on_members.advertise_if_changed(m, old_metadata, now)
+        out += on_members.check_bucket_access(m, m.me, now)
     return out
 
 
-def read(m: Machines, notice: BucketRead, now: float) -> Out:
+def on_objects_read(m: Machines, notice: BucketRead, now: float) -> Out:
     """Admit certificates, orders and records from the bucket like a member's, and dial its members."""
     out: Out = []
     for der in notice.certificates:
-        try:
-            out += on_certificates.arrived(m, m.signer.read_certificate(der), now)
-        except PeerMisbehaved:
-            extended, problem = on_certificates.extend(m, [der], None, now)
-            line = "an object in orders/ is not an order of this cluster's authority; it is ignored"
-            out += m.bucket.access.fault(b"", line, now) if problem else extended
-    signed = tuple(record.packed for record in notice.records if m.catalog.certificate(record.signer))
-    for effect in m.admission.offer(signed, BUCKET, overtake=True).effects:
-        if isinstance(effect, VerifyRecords):
-            # The job has verified the signatures. Admitting at once keeps the catalog in step with the read.
-            out += on_records.verified(m, effect.batch, (None,) * len(effect.records), now)
-        else:
-            out.append(effect)
+        out += _admit_certificate_or_extension(m, der, now)
+    out += _admit_records(m, notice.records, now)
     if notice.members:
-        out += m.membership.set_seeds("bucket", tuple(_addresses(m, notice.members, now)), now)
+        seeds = tuple(_addresses_to_dial(m, notice.members, now))
+        out += m.membership.set_seeds("bucket", seeds, now)
     return out
 
 
-def _addresses(m: Machines, members: tuple[tuple[bytes, bytes], ...], now: float) -> Iterator[Address]:
+def _admit_certificate_or_extension(m: Machines, der: bytes, now: float) -> Out:
+    """Apply an object as a certificate, or else as a token's extension. Report one that is neither."""
+    try:
+        return on_certificates.store_certificate(m, m.signer.read_certificate(der), now)
+    except PeerMisbehaved:
+        out, fault = on_certificates.apply_extensions(m, [der], None, now)
+    if fault:
+        warning = "an object in orders/ is not an order of this cluster's authority; it is ignored"
+        return m.bucket.access.fault(b"", warning, now)
+    return out
+
+
+def _admit_records(m: Machines, records: Iterable[Record], now: float) -> Out:
+    """Admit those records from the bucket whose signer's certificate we have."""
+    packed = tuple(record.packed for record in records if m.catalog.certificate(record.signer))
+    out: Out = []
+    for effect in m.admission.offer(packed, BUCKET, overtake=True).effects:
+        if isinstance(effect, VerifyRecords):
+            # The job has verified the signatures. Admitting at once keeps the catalog in step with the read.
+            no_faults = (None,) * len(effect.records)
+            out += on_records.on_records_verified(m, effect.batch, no_faults, now)
+        else:
+            out.append(effect)
+    return out
+
+
+def _addresses_to_dial(m: Machines, members: Iterable[tuple[bytes, bytes]], now: float) -> Iterator[Address]:
     """Yield the addresses of those members whose metadata is validly signed, and that we do not see."""
-    for packed, der in members:
+    for packed_metadata, der in members:
         try:
-            meta, certificate = read_meta(packed), m.signer.read_certificate(der)
+            metadata = read_meta(packed_metadata)
+            certificate = m.signer.read_certificate(der)
         except PeerMisbehaved:
             continue
-        is_over = m.catalog.revocation(certificate) or expired(
-            m.extensions.extended(certificate), m.clock.wall(now)
-        )
-        is_known = meta.name == m.name or meta.peer in m.membership.alive()
-        if not (is_over or is_known) and fault_of(meta, certificate, m.signer, m.catalog.cluster) is None:
-            yield from meta.facts.addresses
+        if m.catalog.revocation(certificate):
+            continue
+        if expired(m.extensions.extended(certificate), m.clock.wall(now)):
+            continue
+        if metadata.name == m.name or metadata.peer in m.membership.alive():
+            continue
+        if fault_of(metadata, certificate, m.signer, m.catalog.cluster) is None:
+            yield from metadata.facts.addresses
 
 
-def changed(m: Machines, notice: BucketChanged, now: float) -> Out:
+def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     """Handle a change of what the bucket has of one artifact."""
-    if (archived := m.catalog.archive.find(notice.key_hash)) is not None:
+    archived = m.catalog.archive.find(notice.key_hash)
+    if archived is not None:
         if m.bucket.uploads.awaits_end(archived):
             m.catalog.recall(notice.key_hash)
         elif notice.is_new and not notice.before:
@@ -76,17 +102,29 @@ def changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     if newest is None:
         return []
     m.archiving.consider(newest, now)
-    key, out = newest.key, Out()
-    own = m.versions.visible(key) if key.origin == m.name else None
-    if own is not None and notice.is_new and m.bucket.contents.newest.get(key.hash) == entry_of(own):
-        out.append(Tell(CopyConfirmed(key.text, own.sequence, BUCKET_NAME)))
+    key = newest.key
+    out: Out = []
+    if notice.is_new and key.origin == m.name:
+        out += _report_own_version_stored(m, key)
     if notice.before:
         m.survivors.copy_dropped(notice.before, now)
     m.bucket.uploads.progressed(newest, now)
     m.pending_fetches.check(key, now)
     m.bucket.kept.check(newest, now)
     m.retention_rules.changed(newest, now)
-    out += m.survivors.copy_found(key, now) if notice.is_new else m.survivors.older_version_known(key, now)
+    if notice.is_new:
+        out += m.survivors.copy_found(key, now)
+    else:
+        out += m.survivors.older_version_known(key, now)
     m.unsent_versions.recount(key)
     m.drain.changed(key.hash, now)
-    return out + m.repair.copied(key, now)
+    out += m.repair.copied(key, now)
+    return out
+
+
+def _report_own_version_stored(m: Machines, key: ArtifactKey) -> Out:
+    """Emit `CopyConfirmed` if the bucket's newest version of our artifact is the one that is visible here."""
+    visible = m.versions.visible(key)
+    if visible is None or m.bucket.contents.newest.get(key.hash) != entry_of(visible):
+        return []
+    return [Tell(CopyConfirmed(key.text, visible.sequence, BUCKET_NAME))]

@@ -59,11 +59,13 @@ from ringgossip.wire.messages import (
     Relayed,
 )
 
+_HAS_NO_CHUNKS = 0  # a value of `Have.state`
 
-def finalised(m: Machines, record: Record, path: str, now: float) -> Out:
+
+def on_download_finalised(m: Machines, record: Record, path: str, now: float) -> Out:
     """Handle a downloaded copy that is now verified and visible."""
     m.backups.downloaded(record, now)
-    out = became_visible(m, record, now)
+    out = on_copy_added(m, record, now)
     m.count("artifacts_completed")
     if m.versions.visible(record.key) == record:
         out.append(Tell(ArtifactCompleted(record.key.text, record.sequence, record.size, path)))
@@ -71,16 +73,17 @@ def finalised(m: Machines, record: Record, path: str, now: float) -> Out:
     return out
 
 
-def found(m: Machines, record: Record, now: float) -> Out:
+def on_copy_found(m: Machines, record: Record, now: float) -> Out:
     """Handle an unindexed file that the store verified to be a copy of this version."""
-    out = became_visible(m, record, now) + m.transfer.unwant(record.key, now)
+    out = on_copy_added(m, record, now)
+    out += m.transfer.unwant(record.key, now)
     newest = m.catalog.get(record.key)
     if newest is not None and newest != record and m.rules.wants_now(newest, now):
         out += m.transfer.want(newest, now)
     return out
 
 
-def became_visible(m: Machines, record: Record, now: float) -> Out:
+def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     """Handle a complete version that became readable here, by download or by publication.
 
     Updates the state machines of this peer (`m`), and returns their effects. The version usually becomes the
@@ -101,41 +104,35 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     m.older_versions.arrived(record, now)
     m.earlier.arrived(record, now)
     m.shared_storage.forget(record.key)
-    keeps_before = m.versions.keeps_visible(record)
-    before = m.versions.visible(record.key)
+    keeps_previous = m.versions.keeps_visible(record)
+    previous = m.versions.visible(record.key)
     if record.origin != m.name:
         m.rules.weights.saved(m.placement.sources(record), now)
 
     # Hold and announce it. A routine update of a growing file is announced to most peers only later.
-    replaced = m.versions.became_visible(record, keeps_before, now)
-    is_update = before is not None and record.is_routine and anchor_of(before) == anchor_of(record)
-    concerned, audience = _to_notify(m, record, is_update and not is_asked, now)
-    out = m.replica_map.held(record, concerned, now, audience)
-    out += m.trash.arrived(record, now) + m.serving.root_completed(record.root, now)
-    if replaced is not None:  # Its author signed two versions with one sequence.
-        out += no_longer_held(m, replaced, now)
-    if keeps_before and before is not None:
-        kept_as = f"{record.name}@{before.sequence}"
-        reason = descent_text(before, record) or "games were deleted between the two"
-        out.append(Tell(ArtifactShrank(record.key.text, record.sequence, kept_as, reason)))
+    overwritten = m.versions.became_visible(record, keeps_previous, now)
+    is_update = previous is not None and _is_routine_update(previous, record)
+    at_once, soon = _peers_to_notify(m, record, now, may_defer=is_update and not is_asked)
+    out = m.replica_map.held(record, at_once, now, soon)
+    out += m.trash.arrived(record, now)
+    out += m.serving.root_completed(record.root, now)
+    if overwritten is not None:  # Its author signed two versions with one sequence.
+        out += on_copy_dropped(m, overwritten, now)
+    if keeps_previous and previous is not None:
+        out.append(Tell(_shrank_event(previous, record)))
 
     # Notify the machines that wait for it, or that may now upload, remove or offer something.
     m.offers.here(record.key)
-    changed_here(m, record.key, now)
+    update_indexes(m, record.key, now)
     m.bucket.uploads.changed(record, now)
     m.pending_fetches.check(record.key, now)
     m.bucket.kept.check(record, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
     m.expiry.check(record, now)
-    # The author allows this save to be undone, so the file that it replaced may now be an undo copy.
-    if (m.versions.visible(record.key) or record).life.undoable:
-        m.undo.changed(now)
-    # Have `earlier` check soon whether an old version here needs more copies. That may be so if the version
-    # before stays (`keeps_before`), if this one is itself old and has data that the newest may lack
-    # (`is_earlier`), or if either belongs to the last checkpoint whose files all survive (`is_last_whole`).
-    is_earlier = record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record)
-    is_last_whole = any(map(m.placement.is_of_last_whole_save, (record, before or record)))
-    if keeps_before or is_earlier or is_last_whole:
+    newest_here = m.versions.visible(record.key) or record
+    if newest_here.life.undoable:
+        m.undo.changed(now)  # The file that this save replaced may now be an undo copy.
+    if _may_old_version_need_copies(m, record, previous) or keeps_previous:
         m.earlier.changed(now)
     m.relaying.held(record, now)
 
@@ -146,29 +143,57 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     return out
 
 
-def changed_here(m: Machines, key: ArtifactKey, now: float) -> None:
+def _is_routine_update(old: Record, new: Record) -> bool:
+    """Return whether `new` is routine, and no non-routine version separates it from `old`."""
+    return new.is_routine and anchor_of(old) == anchor_of(new)
+
+
+def _shrank_event(previous: Record, record: Record) -> ArtifactShrank:
+    """Return the event that says why `previous` stays beside the new version."""
+    kept_as = f"{record.name}@{previous.sequence}"
+    reason = descent_text(previous, record) or "games were deleted between the two"
+    return ArtifactShrank(record.key.text, record.sequence, kept_as, reason)
+
+
+def _may_old_version_need_copies(m: Machines, arrived: Record, previous: Record | None) -> bool:
+    """Return whether a version's arrival may leave an old version here that has to be replicated.
+
+    That is so if the version is itself old and has data that the newest may lack, or if it or the one that
+    was visible before belongs to the last checkpoint whose files all survive.
+    """
+    has_unique_data = arrived in m.inventory.as_predecessors or m.placement.is_irreplaceable(arrived)
+    if m.placement.is_of_last_whole_save(arrived):
+        return True
+    if previous is not None and m.placement.is_of_last_whole_save(previous):
+        return True
+    return has_unique_data
+
+
+def update_indexes(m: Machines, key: ArtifactKey, now: float) -> None:
     """Update the indexes that follow an artifact's current version and our copies of it."""
     m.keep.changed(key, now)
-    if newest := m.catalog.in_memory(key.hash):
+    newest = m.catalog.in_memory(key.hash)
+    if newest is not None:
         m.rules.copies_changed(newest)
 
 
-def _to_notify(
-    m: Machines, record: Record, is_routine: bool, now: float
+def _peers_to_notify(
+    m: Machines, record: Record, now: float, *, may_defer: bool
 ) -> tuple[list[PeerId], set[PeerId] | None]:
     """Return who hears at once of a change of our copy, and who within a second; None stands for all."""
-    concerned = m.shared_storage.concerned(record)
-    if not is_routine:
-        return concerned, None
+    at_once = m.shared_storage.concerned(record)
+    if not may_defer:
+        return at_once, None
     if record.signer not in m.membership.alive():
-        return concerned, None  # All members are working out which version has survived.
+        return at_once, None  # All members are working out which version has survived.
     recipients = m.audience.recipients(record)
     if record.signer == m.me:
-        concerned = list(dict.fromkeys(concerned + recipients))  # It shares a packet with the record.
-    return concerned, {*recipients, *m.batches.followers(now), *m.audience.leaving(record.kind)}
+        at_once = list(dict.fromkeys(at_once + recipients))  # It shares a packet with the record.
+    soon = {*recipients, *m.batches.followers(now), *m.audience.leaving(record.kind)}
+    return at_once, soon
 
 
-def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) -> Out:
+def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) -> Out:
     """Stop serving a damaged or modified copy, and pull it again if we want it.
 
     With `deleted`, the user removed the source of our own version; it is then pulled only on request.
@@ -179,7 +204,7 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
     m.clean_ups.losing(record)
     was_predecessor = m.versions.is_predecessor(record)
     m.versions.lost(record)
-    out += no_longer_held(m, record, now)
+    out += on_copy_dropped(m, record, now)
     if was_predecessor and KINDS[record.kind].has_games and not m.versions.is_ours(record):
         out += m.earlier.fetch(record, now)  # A reader may have written to it through a second path.
     if record.origin == m.name:
@@ -191,79 +216,98 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
         # An author wants its own version back, whatever its role.
         m.rules.ask(record.key, record.sequence, "high")
     newest = m.catalog.get(record.key)
-    if newest is not None and m.placement.current(newest) == record and m.rules.wanting(newest):
+    if newest is None:
+        return out
+    is_current = m.placement.current(newest) == record
+    if is_current and m.rules.wanting(newest):
         out += m.transfer.want(record, now)
     return out
 
 
-def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
+def remove(m: Machines, removal: RemoveCopy, now: float) -> Out:
     """Delete a copy or move it into the trash; do nothing to it if it must stay.
 
-    A user may have pinned the copy since its removal was proposed. So the guard (`replicas/removal/guard.py`), which
+    A user may have pinned the copy since its removal was proposed. So `replicas/removal/guard.py`, which
     checks every removal against the copy's claims, decides at this moment.
     """
-    if m.guard.obstacle(leaving, now):
+    record = removal.record
+    if m.guard.obstacle(removal, now):
         # An upload to the bucket may have begun in the same wakeup, after the sweep that chose this copy.
-        m.expiry.check(leaving.record, now)
+        m.expiry.check(record, now)
         return []
-    record = leaving.record
-    names = tuple(sorted(map(m.membership.name_of, leaving.holders)))
-    newest = m.versions.visible(record.key) == record
-    # Other trainers have saved `best.pth` since, and this node delivers theirs: this author's is *outranked*
+    holder_names = tuple(sorted(m.membership.name_of(holder) for holder in removal.holders))
+    was_visible = m.versions.visible(record.key) == record
+    # Other trainers have saved `best.pth` since, and this node delivers theirs: this author's is outranked
     # (`policy/ranking.py`). The nodes that go on holding it may have only a later version than ours, so ours
     # goes into the trash if it can, like an expired copy or one that was kept for `rollback`.
-    is_outranked = leaving.cause is Cause.SURPLUS and m.rules.is_outranked_for(m.me, record)
-    goes_into_trash = (is_outranked or leaving.cause in (Cause.EXPIRED, Cause.UNDO_OVER)) and m.trash.takes(
-        record
-    )
+    is_outranked = removal.cause is Cause.SURPLUS and m.rules.is_outranked_for(m.me, record)
+    belongs_in_trash = is_outranked or removal.cause in (Cause.EXPIRED, Cause.UNDO_OVER)
+    goes_into_trash = belongs_in_trash and m.trash.takes(record)
     # A move into the trash is reported only if it takes the file away from readers. They already do not get
-    # an outranked copy, or one that is *set aside*: deleted by its author, but kept here for `rollback`.
-    was_delivered = newest and not is_outranked and not m.undo.is_set_aside(record.key)
-    if leaving.cause is Cause.KEEP:
+    # an outranked copy, or one that its author has deleted and that is set aside here for `rollback`.
+    was_delivered = was_visible and not is_outranked and not m.undo.is_set_aside(record.key)
+
+    out = _stop_holding(m, removal, now, was_visible=was_visible)
+    if goes_into_trash:
+        out += m.trash.put(record, now)
+        if was_delivered:
+            out.append(Tell(ArtifactSetAside(record.key.text, record.sequence)))
+    else:
+        out.append(Evict(record))
+        out.append(Tell(ArtifactEvicted(record.key.text, record.sequence, removal.reason, holder_names)))
+        out += m.trash.forget(record)
+    return out
+
+
+def _stop_holding(m: Machines, removal: RemoveCopy, now: float, *, was_visible: bool) -> Out:
+    """Take a copy out of the inventory, and notify the state machines. The caller disposes of its file."""
+    record = removal.record
+    if removal.cause is Cause.KEEP:
         m.growing.evicting(record, now)
     m.versions.lost(record, let_go=True)
     out: Out = []
-    if newest:
+    if was_visible:
         m.rules.forget(record.key)
-        m.backups.removed(leaving, now)
-        may_return = leaving.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
-        # Otherwise persist the eviction, or we would download the listed version again.
+        m.backups.removed(removal, now)
+        may_return = removal.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
         if not may_return and not m.catalog.is_unlisted(record.key):
-            out += m.flags.evict(record)
-    if leaving.cause is Cause.REDUNDANT:
+            out += m.flags.evict(record)  # Without this flag we would download the listed version again.
+    if removal.cause is Cause.REDUNDANT:
         m.rules.predecessor_removed(now)
-    out += m.earlier.removed(leaving) + no_longer_held(m, record, now)
-    if goes_into_trash:
-        out += m.trash.put(record, now)
-        return [*out, Tell(ArtifactSetAside(record.key.text, record.sequence))] if was_delivered else out
-    event = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
-    return [*out, Evict(record), Tell(event), *m.trash.forget(record)]
+    out += m.earlier.removed(removal)
+    out += on_copy_dropped(m, record, now)
+    return out
 
 
 def drop_superseded(m: Machines, now: float) -> Out:
     """Delete the versions that no claim keeps any more, or put them into the trash."""
     out: Out = []
     for record in m.versions.drop_superseded(now, m.guard.is_superseded):
-        out += m.trash.put(record, now) if m.trash.takes(record) else [Drop(record), *m.trash.forget(record)]
-        out += no_longer_held(m, record, now)
+        if m.trash.takes(record):
+            out += m.trash.put(record, now)
+        else:
+            out.append(Drop(record))
+            out += m.trash.forget(record)
+        out += on_copy_dropped(m, record, now)
     return out
 
 
-def no_longer_held(m: Machines, record: Record, now: float) -> Out:
+def on_copy_dropped(m: Machines, record: Record, now: float) -> Out:
     """Notify the other state machines and peers that we no longer hold this version."""
     m.eviction.gone(record)
-    changed_here(m, record.key, now)
+    update_indexes(m, record.key, now)
     m.unsent_versions.recount(record.key)
     m.archiving.consider(record, now)
     m.survivors.copy_dropped(entry_of(record), now)
-    if m.versions.visible(record.key) is None:
+    remaining = m.versions.visible(record.key)
+    if remaining is None:
         m.repair.gone(record.key)
-    successor = m.versions.visible(record.key)
-    is_update = successor is not None and successor.is_routine and anchor_of(successor) == anchor_of(record)
-    concerned, audience = _to_notify(m, record, is_update, now)
-    out = m.replica_map.dropped(record, concerned, now, audience)
-    out += m.serving.root_lost(record.root, now) + m.keep.gone(record)
-    if m.undo.is_set_aside(record.key) and m.versions.visible(record.key) is None:
+    is_update = remaining is not None and _is_routine_update(record, remaining)
+    at_once, soon = _peers_to_notify(m, record, now, may_defer=is_update)
+    out = m.replica_map.dropped(record, at_once, now, soon)
+    out += m.serving.root_lost(record.root, now)
+    out += m.keep.gone(record)
+    if m.undo.is_set_aside(record.key) and remaining is None:
         out += m.undo.forget(record.key)
         # A model's sidecars, the small files that accompany it, stay as long as the model is here. Now that
         # it is gone, schedule the sweep that removes expired copies.
@@ -273,19 +317,20 @@ def no_longer_held(m: Machines, record: Record, now: float) -> Out:
     return out
 
 
-def unreadable_here(m: Machines, found: UnreadableHere, now: float) -> Out:
+def on_shared_copy_unreadable(m: Machines, notice: UnreadableHere, now: float) -> Out:
     """Report an unreadable file on the shared disk, and download it if it was requested."""
-    record, name = found.record, m.membership.name_of(found.holder)
+    record = notice.record
+    holder_name = m.membership.name_of(notice.holder)
     event = StorageTrouble(
-        f"{name} has {record.key.text} on the disk of storage group "
-        f"{m.rules.storage_group}, but it cannot be read here: {found.reason}; "
+        f"{holder_name} has {record.key.text} on the disk of storage group "
+        f"{m.rules.storage_group}, but it cannot be read here: {notice.reason}; "
         "see `shared_folder` of node.yaml"
     )
-    out = m.event_throttle.tell(name, event, now)
-    if found.asked:
-        code, more = m.fetching.fetch(record, PRIORITIES.index("low"), None, now)
-        out += more
-        if code:
+    out = m.event_throttle.tell(holder_name, event, now)
+    if notice.asked:
+        code, fetch_effects = m.fetching.fetch(record, PRIORITIES.index("low"), None, now)
+        out += fetch_effects
+        if code:  # No download has begun: the version is present, or this node refuses it.
             out += m.requests.answered(m.me, entry_of(record), code, now)
     return out
 
@@ -293,21 +338,26 @@ def unreadable_here(m: Machines, found: UnreadableHere, now: float) -> Out:
 # --- the copies of other peers --------------------------------------------------------------------
 
 
-def holdings_received(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> Out:
+def on_holdings_message(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a message about the versions that a linked peer holds."""
     out, added = m.replica_map.receive(message, sender, source, now)
-    return out + confirmed(m, sender, added, now)
+    return out + _on_remote_copies_changed(m, sender, added, now)
 
 
-def holding_received(m: Machines, message: Holding, sender: PeerId, source: Source, now: float) -> Out:
+def on_holdings_update(m: Machines, message: Holding, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a peer's update of its holdings, which usually moves only the deadlines of transfers."""
-    out = holdings_received(m, message, sender, source, now)
-    if out or m.tasks.running or m.placement.draining or m.shared_storage.shares():
+    out = on_holdings_message(m, message, sender, source, now)
+    if out or _may_await_remote_copies(m):
         m.schedule.touch(ALL)
     return out
 
 
-def availability_received(
+def _may_await_remote_copies(m: Machines) -> bool:
+    """Return whether a user's request, a drain or a shared disk may be waiting for other peers' copies."""
+    return bool(m.tasks.running or m.placement.draining or m.shared_storage.shares())
+
+
+def on_chunk_availability(
     m: Machines, message: Have | NoChunks, sender: PeerId, source: Source, now: float
 ) -> Out:
     """Handle a peer's report of which chunks it can serve.
@@ -316,88 +366,127 @@ def availability_received(
     replaced 7 by a routine version 8, whose record would reach us only with the next batch. So request the
     newest record from that holder, unless we already have a later version to download (`pull.newer`).
     """
-    # State 0 means "no chunks". `others` are the peers that the sender refers us to instead.
-    is_absent = message.state == 0 if isinstance(message, Have) else not message.others
-    pull = m.transfer.pull_of(message.root) if is_absent else None
+    if isinstance(message, Have):
+        lacks_version = message.state == _HAS_NO_CHUNKS
+    else:
+        lacks_version = not message.others  # the peers that the sender refers us to instead
     out: Out = []
-    if pull is not None and pull.newer is None and sender in pull.holders:
-        out += m.batches.not_served(pull.record, sender)
+    if lacks_version:
+        pull = m.transfer.pull_of(message.root)
+        if pull is not None and pull.newer is None and sender in pull.holders:
+            out += m.batches.not_served(pull.record, sender)
     return out + m.transfer.replies.receive(message, sender, source, now)
 
 
-def relayed(m: Machines, message: Relayed, sender: PeerId, source: Source, now: float) -> Out:
+def on_relayed_holdings(m: Machines, message: Relayed, sender: PeerId, source: Source, now: float) -> Out:
     """Handle, or pass on, the holdings of a peer that has no link to their origin."""
     out, holding = m.relaying.receive(message, sender, now)
     if holding is None:
         return out
     holder = PeerId(message.sender)
-    return out + confirmed(m, holder, m.replica_map.note(holding, holder), now)
+    added = m.replica_map.note(holding, holder)
+    return out + _on_remote_copies_changed(m, holder, added, now)
 
 
-def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> Out:
-    """Handle another peer's confirmation that it has verified copies of these versions."""
-    out: Out = []
+def _on_remote_copies_changed(m: Machines, holder: PeerId, added: list[bytes], now: float) -> Out:
+    """Handle the copies that another peer has dropped, and those that it has newly verified (`added`)."""
     for entry in m.replica_map.take_dropped():
-        m.survivors.copy_dropped(entry, now)
-        if newest := m.catalog.in_memory(key_hash_of(entry)):
-            m.backups.holders_changed(newest, now)
-            m.repair.holders_changed(newest.key)
-            m.rules.copies_changed(newest)
-    if not entries:
-        return out
-    name = m.membership.name_of(holder)
-    for entry in entries:
+        _on_remote_copy_dropped(m, entry, now)
+    if not added:
+        return []
+    holder_name = m.membership.name_of(holder)
+    out: Out = []
+
+    # Use the holder as a source, and report the copies of our own versions.
+    for entry in added:
         sequence, root = version_of(entry)
         out += m.transfer.replies.holder_known(root, holder, now)
         # Several names, or versions that differ only in metadata, may share the same content.
-        for own in m.inventory.with_content(root):
-            if own.origin == m.name and own.key.hash == key_hash_of(entry) and own.sequence == sequence:
+        for held in m.inventory.with_content(root):
+            if held.origin != m.name:
+                continue
+            if held.key.hash == key_hash_of(entry) and held.sequence == sequence:
                 m.rules.weights.given(holder, now)
-                out.append(Tell(CopyConfirmed(own.key.text, sequence, name)))
-    for entry in entries:
+                out.append(Tell(CopyConfirmed(held.key.text, sequence, holder_name)))
+
+    # Complete the offers, pushes and syncs that waited for these copies.
+    for entry in added:
+        key_hash = key_hash_of(entry)
+        sequence, _root = version_of(entry)
         out += m.offers.answered(holder, entry)
-        out += m.pushes.confirmed(key_hash_of(entry), version_of(entry)[0], name, now)
-        out += m.requests.held(holder, key_hash_of(entry), version_of(entry)[0], now)
-    for entry in entries:
-        record = m.catalog.in_memory(key_hash_of(entry))
-        if record is not None:
-            out += m.survivors.copy_found(record.key, now)
-            m.rules.copies_changed(record)
-            m.eviction.holders_changed(record.key)
-            # We are a spot instance that would hold a growing file only as a backup, and a non-ephemeral node
-            # has it now. Cancel our download, unless it was requested or we want it for another reason.
-            if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
-                out += [] if m.rules.wanting(record) else m.transfer.unwant(record.key, now)
-            out += m.transfer.copy_confirmed(record.key, holder, now)
-            m.unsent_versions.recount(record.key)
-            m.drain.changed(record.key.hash, now)
-            if m.versions.visible(record.key) or m.transfer.wanted(record.key):
-                m.backups.holders_changed(record, now)
-            out += m.repair.copied(record.key, now)
-            m.retention_rules.changed(record, now)
-    return out + m.shared_storage.copied(holder, entries, now)
+        out += m.pushes.confirmed(key_hash, sequence, holder_name, now)
+        out += m.requests.held(holder, key_hash, sequence, now)
+
+    for entry in added:
+        newest = m.catalog.in_memory(key_hash_of(entry))
+        if newest is not None:
+            out += _on_remote_copy_added(m, newest, holder, now)
+    out += m.shared_storage.copied(holder, added, now)
+    return out
 
 
-def rescanned(m: Machines, notice: Rescanned, now: float) -> Out:
+def _on_remote_copy_dropped(m: Machines, entry: bytes, now: float) -> None:
+    """Notify the state machines that count copies that a version has lost one."""
+    m.survivors.copy_dropped(entry, now)
+    newest = m.catalog.in_memory(key_hash_of(entry))
+    if newest is not None:
+        m.backups.holders_changed(newest, now)
+        m.repair.holders_changed(newest.key)
+        m.rules.copies_changed(newest)
+
+
+def _on_remote_copy_added(m: Machines, newest: Record, holder: PeerId, now: float) -> Out:
+    """Notify the state machines that count copies that `holder` has some version of this artifact."""
+    key = newest.key
+    out = m.survivors.copy_found(key, now)
+    m.rules.copies_changed(newest)
+    m.eviction.holders_changed(key)
+    # We are a spot instance that would hold a growing file only as a backup, and a non-ephemeral node
+    # has it now. Cancel our download, unless it was requested or we want it for another reason.
+    if m.placement.is_spared(m.me, newest):
+        is_still_wanted = m.rules.is_asked(newest) or bool(m.rules.wanting(newest))
+        if not is_still_wanted:
+            out += m.transfer.unwant(key, now)
+    out += m.transfer.copy_confirmed(key, holder, now)
+    m.unsent_versions.recount(key)
+    m.drain.changed(key.hash, now)
+    if m.versions.visible(key) or m.transfer.wanted(key):
+        m.backups.holders_changed(newest, now)
+    out += m.repair.copied(key, now)
+    m.retention_rules.changed(newest, now)
+    return out
+
+
+def on_artifact_rescanned(m: Machines, notice: Rescanned, now: float) -> Out:
     """Have the other copies of an artifact counted again."""
     m.repair.holders_changed(notice.record.key)
     m.eviction.holders_changed(notice.record.key)
     return []
 
 
-def earlier_offered(m: Machines, offer: EarlierOffer, sender: PeerId, source: Source, now: float) -> Out:
+def on_older_version_offered(
+    m: Machines, offer: EarlierOffer, sender: PeerId, source: Source, now: float
+) -> Out:
     """Answer the offer of an earlier version of a database, and have its record verified if we take it."""
     record = unpack_record(offer.record)
-    if record.kind not in m.catalog.kinds or (newest := m.catalog.get(record.key)) is None:
+    if record.kind not in m.catalog.kinds:
         return []
-    refusal = m.fetching.refusal(m.me, newest) or ("" if m.rules.has_room_for(record) else "disk")
-    if not offer.needed and m.rules.settings.collects and m.earlier.wants(record):
-        refusal = refusal or m.clean_ups.consider_offer(record, newest)
+    newest = m.catalog.get(record.key)
+    if newest is None:
+        return []
+    refusal = m.fetching.refusal(m.me, newest)
+    if not refusal and not m.rules.has_room_for(record):
+        refusal = "disk"
+    is_only_for_collector = not offer.needed and m.rules.settings.collects and m.earlier.wants(record)
+    if not refusal and is_only_for_collector:
+        refusal = m.clean_ups.consider_offer(record, newest)
     out, is_taken = m.earlier.offered(record, offer.needed, sender, refusal)
-    return out + (m.admission.offer((offer.record,), sender).effects if is_taken else [])
+    if is_taken:
+        out += m.admission.offer((offer.record,), sender).effects
+    return out
 
 
-def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: Source, now: float) -> Out:
+def on_offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a peer's answer to our offer."""
     out: Out = []
     for entry in entries_of(message.entries):
@@ -405,23 +494,34 @@ def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: 
         m.earlier.answered(entry, sender, message.code, now)
         out += m.drain.offer_answered(entry, sender, message.code, now)
     out += m.requests.answered(sender, message.entries, message.code, now)
-    if message.code in ("", "present"):
-        return out
-    for entry in entries_of(message.entries):
-        record = m.catalog.with_key_hash(key_hash_of(entry))
-        if record is None or record.sequence != version_of(entry)[0]:
-            continue
-        m.repair.refused(record.key, sender)
-        if message.code == "disk":
-            m.placement.had_no_room(record.key, sender)
-        if not message.code.startswith(("failed:", "not_wanted")):
-            for effect in m.rules.refusal_heard(sender, record.kind, message.code):
-                if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
-                    out += m.event_throttle.tell(f"{sender.hex()} {record.kind}", effect.event, now)
+    is_accepted = message.code in ("", "present")
+    if not is_accepted:
+        for entry in entries_of(message.entries):
+            out += _on_offer_refused(m, entry, sender, message.code, now)
     return out
 
 
-def pledged(m: Machines, message: Pledged, sender: PeerId, source: Source, now: float) -> Out:
+def _on_offer_refused(m: Machines, entry: bytes, peer: PeerId, code: str, now: float) -> Out:
+    """Handle a peer's refusal of one version, unless that version is no longer the newest."""
+    newest = m.catalog.with_key_hash(key_hash_of(entry))
+    if newest is None:
+        return []
+    sequence, _root = version_of(entry)
+    if sequence != newest.sequence:
+        return []
+    m.repair.refused(newest.key, peer)
+    if code == "disk":
+        m.placement.had_no_room(newest.key, peer)
+    if code.startswith(("failed:", "not_wanted")):
+        return []
+    out: Out = []
+    for effect in m.rules.refusal_heard(peer, newest.kind, code):
+        if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
+            out += m.event_throttle.tell(f"{peer.hex()} {newest.kind}", effect.event, now)
+    return out
+
+
+def on_pledge_answered(m: Machines, message: Pledged, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a holder's answer to our request for a *pledge*: a promise to keep its copy for ten minutes.
 
     We request pledges before we shut down (`drain`) and before we remove our own copy (`eviction`). The
@@ -431,10 +531,20 @@ def pledged(m: Machines, message: Pledged, sender: PeerId, source: Source, now: 
     return m.eviction.receive(message, sender, now)
 
 
-def location_requested(m: Machines, message: PlaceWanted, sender: PeerId, source: Source, now: float) -> Out:
+def on_location_requested(
+    m: Machines, message: PlaceWanted, sender: PeerId, source: Source, now: float
+) -> Out:
     """Reveal the location of our copy, but only to a peer that shares our disk."""
-    record = m.placement.held_version(message.entry)
-    exact = record is not None and entry_of(record) == message.entry
-    ours = exact and m.shared_storage.is_in_group(sender)
-    ours = ours and record is not None and not m.rules.read_refusal(sender, record)
-    return [SendLocation(sender, message.entry, record if ours else None)]
+    return [SendLocation(sender, message.entry, _copy_to_reveal(m, message.entry, sender))]
+
+
+def _copy_to_reveal(m: Machines, entry: bytes, requester: PeerId) -> Record | None:
+    """Return exactly this version if we hold it, and the requester shares our disk and may read it."""
+    record = m.placement.held_version(entry)
+    if record is None or entry_of(record) != entry:
+        return None
+    if not m.shared_storage.is_in_group(requester):
+        return None
+    if m.rules.read_refusal(requester, record):
+        return None
+    return record

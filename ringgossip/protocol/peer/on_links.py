@@ -11,6 +11,7 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.wire.messages import PROTOCOL_VERSION, Certificates, Hello, Message, WallClock
 
 _TOO_OLD = "its release is too old"
+_MIN_PROTOCOL_VERSION = 1
 
 
 def opened(
@@ -25,7 +26,7 @@ def opened(
     """Handle a newly opened, mutually authenticated link."""
     proof = m.catalog.revocation(certificate)
     if proof is not None:
-        return _turn_away(m, link, peer, proof, address, now)
+        return _refuse_revoked_peer(m, link, peer, proof, address, now)
     if not dialled and m.membership.is_refused(peer):
         # Only its hello shows whether it was upgraded. Until then we send nothing: an old peer that is
         # greeted and then cut off dials again at once, whereas it backs off from a silent one.
@@ -44,20 +45,19 @@ def _admit(
     now: float,
 ) -> Out:
     """Use a link if there is room for it, and send our first messages."""
-    known = m.catalog.certificate(peer) is not None or m.token_admission.may_enter(certificate, now)
-    replaced = m.dialing.linked(peer)
-    if not known or not (replaced or m.token_admission.may_link(certificate)):
+    replaces_link = m.dialing.linked(peer)
+    if not _has_room_for(m, peer, certificate, now):
         m.dialing.no_room(peer, now)
-        return [CloseLink(link, "too many links"), *on_certificates.token_full(m, certificate)]
+        return [CloseLink(link, "too many links"), *on_certificates.report_token_full(m, certificate)]
     out, in_use = m.dialing.link_opened(link, peer, dialled, now)
     if not in_use:
         # Do not redial a seed that turned out to be this node or an already linked peer.
         m.membership.seed_answered(address, peer)
         return out
-    if replaced:
-        out += on_members.link_gone(m, peer, now, replaced=True)
+    if replaces_link:
+        out += on_members.on_link_gone(m, peer, now, replaced=True)
     out += m.breakers.worked(peer, BY_DIALLING)
-    out += on_certificates.arrived(m, certificate, now)
+    out += on_certificates.store_certificate(m, certificate, now)
     hello = Hello(PROTOCOL_VERSION, m.boot, m.nonce, m.membership.own_meta)
     out.append(Send(peer, hello, LINK))
     out += m.membership.link_opened(peer, address, now)
@@ -75,11 +75,21 @@ def _admit(
     return out
 
 
-def _turn_away(
+def _has_room_for(m: Machines, peer: PeerId, certificate: NodeCertificate, now: float) -> bool:
+    """Return whether the limits on token nodes allow this peer, and a link to it."""
+    is_new_node = m.catalog.certificate(peer) is None
+    if is_new_node and not m.token_admission.may_enter(certificate, now):
+        return False
+    if m.dialing.linked(peer):
+        return True  # Only one of the two links will stay.
+    return m.token_admission.may_link(certificate)
+
+
+def _refuse_revoked_peer(
     m: Machines, link: LinkId, peer: PeerId, proof: NodeCertificate, address: Address, now: float
 ) -> Out:
     """Refuse a link from a revoked peer, sending it only the proof of the revocation."""
-    reason = on_certificates.why_ended(proof)
+    reason = on_certificates.why_revoked(proof)
     out: Out = [Send(peer, Certificates((proof.der,)), LINK), CloseLink(link, reason)]
     out += m.dialing.dial_failed(address, peer, reason, now)
     # Keep retrying a seed address, since another node may start there.
@@ -90,49 +100,70 @@ def _turn_away(
     return out
 
 
-def outsider_refused(m: Machines, address: str, reason: str, now: float) -> Out:
+def on_outsider_refused(m: Machines, address: str, reason: str, now: float) -> Out:
     """Record the refusal of a non-member that we dialled, or that was a member until recently."""
     m.count("strangers_refused")
     # Ignore the port, which changes with every connection.
-    subject = f"{address.rpartition(':')[0]} {reason}"
+    host, _, _port = address.rpartition(":")
+    subject = f"{host} {reason}"
     return m.event_throttle.tell(subject, StrangerRefused(address, reason), now)
 
 
-def greeted(m: Machines, hello: Hello, sender: PeerId, source: Source, now: float) -> Out:
+def on_hello(m: Machines, hello: Hello, sender: PeerId, source: Source, now: float) -> Out:
     """Handle the first message on a link, which carries the peer's metadata."""
-    if hello.version < 1:
+    if hello.version < _MIN_PROTOCOL_VERSION:
         raise PeerMisbehaved(f"speaks protocol version {hello.version}")
     m.dialing.greeted(sender)
     out = m.membership.meta_heard(hello.meta, sender, now)
     if _is_too_old(hello):
-        out += m.dialing.hang_up(sender, _TOO_OLD) + on_members.link_gone(m, sender, now)
-        return out + m.membership.refused_heard(sender, now)
-    out += m.clock.greeted(sender, now) + m.awaiting.greeted(sender, now)
+        out += m.dialing.hang_up(sender, _TOO_OLD)
+        out += on_members.on_link_gone(m, sender, now)
+        out += m.membership.refused_heard(sender, now)
+        return out
+    out += m.clock.greeted(sender, now)
+    out += m.awaiting.greeted(sender, now)
     out += m.extensions.greeted(sender, m.clock.wall(now))
-    return out + m.anti_entropy.greeted(sender) + m.key_rotation.greeted(sender)
+    out += m.anti_entropy.greeted(sender)
+    out += m.key_rotation.greeted(sender)
+    return out
 
 
-def spoke_on_hold(m: Machines, link: LinkId, message: Message, now: float) -> Out:
+def on_message_while_on_hold(m: Machines, link: LinkId, message: Message, now: float) -> Out:
     """Handle the first message on a link from a refused member: close the link, unless it has restarted."""
     peer, certificate, address = m.links_on_hold.pop(link)
-    member = m.membership.member(peer)
-    is_same_run = isinstance(message, Hello) and member is not None and message.boot == member.boot
-    if not isinstance(message, Hello) or message.version < 1 or (is_same_run and _is_too_old(message)):
+    if not isinstance(message, Hello) or not _should_answer_refused(m, peer, message):
         return [CloseLink(link, _TOO_OLD), *m.membership.refused_heard(peer, now)]
-    # A new run of an old release gets our hello once. If it did not know us, it would dial twice a second.
-    out = _admit(m, link, peer, certificate, address, False, now)
-    return out + greeted(m, message, peer, link, now) if m.dialing.peer_of(link) == peer else out
+    out = _admit(m, link, peer, certificate, address, dialled=False, now=now)
+    is_in_use = m.dialing.peer_of(link) == peer
+    if is_in_use:
+        out += on_hello(m, message, peer, link, now)
+    return out
+
+
+def _should_answer_refused(m: Machines, peer: PeerId, hello: Hello) -> bool:
+    """Return whether to answer the hello of a member that we have refused for its old release."""
+    if hello.version < _MIN_PROTOCOL_VERSION:
+        return False
+    member = m.membership.member(peer)
+    has_restarted = member is None or hello.boot != member.boot
+    if has_restarted:
+        # Even an old release gets our hello once. If it did not know us, it would dial twice a second.
+        return True
+    return not _is_too_old(hello)
 
 
 def _is_too_old(hello: Hello) -> bool:
-    """Judge the hello itself: the member table may be full, or have a later boot of this node."""
+    """Return whether a hello is from a release that we refuse.
+
+    The member table cannot answer this: it may be full, or have a later boot of that node.
+    """
     try:
         return read_meta(hello.meta).is_too_old
     except PeerMisbehaved:
         return False  # Membership reports it.
 
 
-def clock_received(m: Machines, message: WallClock, sender: PeerId, source: Source, now: float) -> Out:
+def on_wall_clock(m: Machines, message: WallClock, sender: PeerId, source: Source, now: float) -> Out:
     """Take a member's wall clock into account, unless it is a token node."""
     certificate = m.valid_certificate(sender)
     if certificate is None or certificate.grant is not None:

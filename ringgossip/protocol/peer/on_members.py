@@ -1,5 +1,7 @@
 """Reactions to changes of members and of the routes to them."""
 
+from collections.abc import Iterable
+
 from ringgossip.events import NodeRecovered, PeerProtocolError, Signal, signal
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import (
@@ -19,7 +21,7 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.wire.messages import DialMe, SignalTold
 
 
-def up(m: Machines, notice: MemberUp, now: float) -> Out:
+def on_member_up(m: Machines, notice: MemberUp, now: float) -> Out:
     """Handle a member that joined, recovered or restarted."""
     m.dialing.member_up(notice.peer, now)
     m.overlay.member_up(notice.peer, notice.boot, now)
@@ -35,10 +37,12 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.fetches.member_up(now)
     m.announcing.check_now(now)
-    return try_again(m, notice.peer, now) + access_changed(m, notice.peer, now)
+    out = retry_peer(m, notice.peer, now)
+    out += check_bucket_access(m, notice.peer, now)
+    return out
 
 
-def down(m: Machines, notice: MemberDown, now: float) -> Out:
+def on_member_down(m: Machines, notice: MemberDown, now: float) -> Out:
     """Handle a member that left or was declared dead."""
     m.anti_entropy.member_down(notice.peer)
     m.dialing.forget(notice.peer)
@@ -50,34 +54,39 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.discovery.member_down(now)
     m.announcing.check_now(now)
-    news = m.replica_map.send_all_deferred() + m.batches.member_down(notice.peer)
-    news += m.awaiting.member_down(notice.peer, now)
-    return news + access_changed(m, notice.peer, now)
+    out = m.replica_map.send_all_deferred()
+    out += m.batches.member_down(notice.peer)
+    out += m.awaiting.member_down(notice.peer, now)
+    out += check_bucket_access(m, notice.peer, now)
+    return out
 
 
-def metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
+def on_metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
     """Re-evaluate what depends on a member's metadata."""
     m.rules.members_changed(now, notice.peer)
     m.overlay.metadata_changed()
     m.serving.limits_changed(notice.peer, now)
     m.announcing.check_now(now)
     member = m.rules.candidate(notice.peer)
-    is_draining = member is not None and member.leaving  # It is about to count on our copies.
-    news = m.replica_map.send_deferred(notice.peer) if is_draining else []
-    return news + access_changed(m, notice.peer, now)
+    out: Out = []
+    if member is not None and member.leaving:
+        out += m.replica_map.send_deferred(notice.peer)  # Its drain is about to count on our copies.
+    out += check_bucket_access(m, notice.peer, now)
+    return out
 
 
-def access_changed(m: Machines, peer: PeerId, now: float) -> Out:
+def check_bucket_access(m: Machines, peer: PeerId, now: float) -> Out:
     """Check whether a member has gained or lost access to the bucket, which changes what survives."""
     out = m.bucket.member_changed(peer, now)
-    if out is not None:
-        m.survivors.check_all(now)
-    return out or []
+    if out is None:
+        return []  # Its access is unchanged.
+    m.survivors.check_all(now)
+    return out
 
 
-def facts_changed(m: Machines, before: MemberFacts, now: float) -> Out:
-    """If our facts changed, re-evaluate the policy and advertise the new metadata."""
-    if m.rules.facts() == before:
+def advertise_if_changed(m: Machines, old_metadata: MemberFacts, now: float) -> Out:
+    """If our node metadata has changed, re-evaluate the policy and advertise the new metadata."""
+    if m.rules.facts() == old_metadata:
         return []
     m.rules.members_changed(now)
     m.keep.tick(now)
@@ -85,17 +94,17 @@ def facts_changed(m: Machines, before: MemberFacts, now: float) -> Out:
     return m.membership.change_facts(m.rules.facts(), now)
 
 
-def limits_reached(m: Machines, notice: LimitsReached, now: float) -> Out:
+def on_keep_limits_reached(m: Machines, notice: LimitsReached, now: float) -> Out:
     """Advertise the kinds whose older versions we hold only as a keeper."""
-    before = m.rules.facts()
+    old_metadata = m.rules.facts()
     m.rules.limited_kinds = notice.kinds
-    return facts_changed(m, before, now)
+    return advertise_if_changed(m, old_metadata, now)
 
 
 # --- routes ---------------------------------------------------------------------------------------
 
 
-def try_again(m: Machines, peer: PeerId, now: float) -> Out:
+def retry_peer(m: Machines, peer: PeerId, now: float) -> Out:
     """Retry a peer that is known to be reachable, without waiting for its breakers."""
     if not m.breakers.reachable(peer, now):
         return []
@@ -103,7 +112,7 @@ def try_again(m: Machines, peer: PeerId, now: float) -> Out:
     return m.transfer.wake(now)
 
 
-def route_failed(m: Machines, failure: RouteFailed, now: float) -> Out:
+def on_route_failed(m: Machines, failure: RouteFailed, now: float) -> Out:
     """Count a route failure, but only for a member that is alive; membership handles the others."""
     if not m.is_alive(failure.peer):
         m.breakers.undecided(failure.peer, failure.route)
@@ -111,18 +120,22 @@ def route_failed(m: Machines, failure: RouteFailed, now: float) -> Out:
     return m.breakers.failed(failure.peer, failure.route, failure.reason, now, failure.in_use)
 
 
-def route_worked(m: Machines, notice: RouteWorked, now: float) -> Out:
+def on_route_worked(m: Machines, notice: RouteWorked, now: float) -> Out:
     """Close a route's breaker, and resume the requests that were waiting for its trial."""
     out = m.breakers.worked(notice.peer, notice.route)
-    return [*out, *m.transfer.wake(now)] if out else []
+    if out:
+        out += m.transfer.wake(now)
+    return out
 
 
-def dial_requested(m: Machines, _: DialMe, sender: PeerId, source: Source, now: float) -> Out:
+def on_dial_requested(m: Machines, _: DialMe, sender: PeerId, source: Source, now: float) -> Out:
     """Dial a peer that wants a link but cannot dial us; this is the best time to try."""
-    return try_again(m, sender, now) + m.dialing.need(sender, now)
+    out = retry_peer(m, sender, now)
+    out += m.dialing.need(sender, now)
+    return out
 
 
-def link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) -> Out:
+def on_link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) -> Out:
     """Handle the end of our link to a peer. With `replaced`, a new link follows at once."""
     out: Out = []
     out += m.membership.link_broken(peer, now)
@@ -140,25 +153,36 @@ def link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) -> 
 # --- signals and violations -----------------------------------------------------------------------
 
 
-def signalled(m: Machines, event: Signal, now: float) -> Out:
+def on_signal(m: Machines, event: Signal, now: float) -> Out:
     """Handle an application's signal about a node."""
     out: Out = [Tell(event)]
     if isinstance(event, NodeRecovered):
         # Connectivity is back, so do not wait for open breakers.
-        back = m.membership.peer_named(event.node_id)
-        ours = event.node_id == m.name
-        for peer in m.breakers.peers() if ours else [back] if back is not None else []:
-            out += try_again(m, peer, now)
-    return out + m.signals.heard(event, now)
+        for peer in _peers_reachable_again(m, event.node_id):
+            out += retry_peer(m, peer, now)
+    out += m.signals.heard(event, now)
+    return out
 
 
-def signal_received(m: Machines, message: SignalTold, sender: PeerId, source: Source, now: float) -> Out:
+def _peers_reachable_again(m: Machines, recovered_node: str) -> Iterable[PeerId]:
+    """Return the node that has recovered or, if that is this node, all peers that have a breaker."""
+    if recovered_node == m.name:
+        return m.breakers.peers()
+    peer = m.membership.peer_named(recovered_node)
+    if peer is None:
+        return []
+    return [peer]
+
+
+def on_forwarded_signal(m: Machines, message: SignalTold, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a signal about this node that another node forwarded."""
     try:
         event = signal(message.kind, {"node_id": message.node, "config_key": message.config_key})
     except ValueError:
         return []  # an unknown signal from a newer release
-    return signalled(m, event, now) if event.node_id == m.name else []
+    if event.node_id != m.name:
+        return []
+    return on_signal(m, event, now)
 
 
 def misbehaved(m: Machines, sender: PeerId, reason: str, now: float) -> Out:
@@ -168,7 +192,7 @@ def misbehaved(m: Machines, sender: PeerId, reason: str, now: float) -> Out:
     return m.event_throttle.tell(name, PeerProtocolError(name, reason), now)
 
 
-def limit_hit(m: Machines, notice: LimitHit, now: float) -> Out:
+def on_resource_limit_hit(m: Machines, notice: LimitHit, now: float) -> Out:
     """Record for `status` that a member hit a resource limit."""
     m.limits_hit.note(notice, now)
     return []

@@ -1,4 +1,10 @@
-"""Reactions to records: from other peers, from our own publications, and when an artifact ends."""
+"""Reactions to records: from other peers, from our own publications, and when an artifact ends.
+
+A peer's record is offered to `admission`, has its signature verified by the driver, and enters the catalog.
+Our own record enters it once the driver has persisted it. Both then pass through `on_record_admitted`.
+Throughout, `before` is the artifact's record that the new one has replaced in the catalog, and `sender` is
+None for a record that we have just signed.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -45,80 +51,103 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.wire.messages import Batch, Holding, Message, News, Records
 
 
-def heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
+def on_heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
     """Compare a member's catalog root with ours. In an idle cluster they agree, which moves no deadline."""
-    may_release = not m.authorship.ready or (m.authorship.is_blind and m.knows_catalog())
-    if not may_release:
+    may_resume_publishing = not m.authorship.ready or (m.authorship.is_blind and m.knows_catalog())
+    if not may_resume_publishing:
         agrees = m.anti_entropy.agrees(notice.peer, notice.root, now)
         if agrees or m.anti_entropy.matches_outline(notice.root):
-            m.tasks.changed |= m.anti_entropy.exchanges == 1
+            if m.anti_entropy.exchanges == 1:
+                m.tasks.changed = True  # A request may be waiting for this first comparison.
             return []
     m.schedule.touch(ALL)
-    return compared(m, m.anti_entropy.heard_root(notice.peer, notice.root, now), now)
-
-
-def compared(m: Machines, out: Out, now: float) -> Out:
-    """Release held publications after the first catalog exchange; judge again those that did not wait."""
-    if m.anti_entropy.exchanges and not m.authorship.informed:
-        out = out + m.authorship.exchange_completed(now)
-    if m.authorship.is_blind and m.knows_catalog():
-        out = out + m.authorship.judge_again(now)
+    out = m.anti_entropy.heard_root(notice.peer, notice.root, now)
+    out += resume_publishing(m, now)
     return out
 
 
-def bucket_progressed(m: Machines, notice: BucketProgressed, now: float) -> Out:
+def resume_publishing(m: Machines, now: float) -> Out:
+    """Do what our publications could not do before we knew the cluster's catalog, if we know it now.
+
+    Those that were held back are released after the first exchange. Those that did not wait are judged again.
+    """
+    out: Out = []
+    if m.anti_entropy.exchanges > 0 and not m.authorship.informed:
+        out += m.authorship.exchange_completed(now)
+    if m.authorship.is_blind and m.knows_catalog():
+        out += m.authorship.judge_again(now)
+    return out
+
+
+def on_bucket_progressed(m: Machines, notice: BucketProgressed, now: float) -> Out:
     """Go on with the publications that waited for the first read of the bucket."""
-    return compared(m, m.authorship.bucket_progressed(now), now)
+    out = m.authorship.bucket_progressed(now)
+    out += resume_publishing(m, now)
+    return out
 
 
-def comparison_received(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> Out:
+def on_anti_entropy_message(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a message of anti-entropy."""
-    return compared(m, m.anti_entropy.receive(message, sender, source, now), now)
+    out = m.anti_entropy.receive(message, sender, source, now)
+    out += resume_publishing(m, now)
+    return out
 
 
-def news_received(m: Machines, news: News, sender: PeerId, source: Source, now: float) -> Out:
+def on_rumor_received(m: Machines, news: News, sender: PeerId, source: Source, now: float) -> Out:
     """Have the records of a rumor verified, and tell the sender which of them we knew."""
     offered = m.admission.offer(news.records, sender)
-    return _offered(m, offered, sender, now) + m.rumors.heard(offered.known, sender, source)
+    out = _on_records_offered(m, offered, sender, now)
+    out += m.rumors.heard(offered.known, sender, source)
+    return out
 
 
-def received(m: Machines, message: Records, sender: PeerId, source: Source, now: float) -> Out:
+def on_records_received(m: Machines, message: Records, sender: PeerId, source: Source, now: float) -> Out:
     """Have the records verified that a peer sent us outside of a rumor."""
     m.anti_entropy.backlog.answered(sender)
     if not message.records:
         m.admission.models_offered()
-    return _offered(m, m.admission.offer(message.records, sender), sender, now)
+    offered = m.admission.offer(message.records, sender)
+    return _on_records_offered(m, offered, sender, now)
 
 
-def batch_received(m: Machines, batch: Batch, sender: PeerId, source: Source, now: float) -> Out:
+def on_batch_received(m: Machines, batch: Batch, sender: PeerId, source: Source, now: float) -> Out:
     """Have the records of routine versions verified."""
     if not batch.records:
         m.batches.answered(sender)
-    return _offered(m, m.admission.offer(batch.records, sender), sender, now)
+    offered = m.admission.offer(batch.records, sender)
+    return _on_records_offered(m, offered, sender, now)
 
 
-def _offered(m: Machines, offered: Offered, sender: PeerId, now: float) -> Out:
+def _on_records_offered(m: Machines, offered: Offered, sender: PeerId, now: float) -> Out:
+    """Return the effects of offering a peer's records to `admission`, and blame the peer for a bad one."""
     if offered.skipped:
         m.count("records_of_unknown_kinds", offered.skipped)
-    broken = [] if offered.problem is None else on_members.misbehaved(m, sender, offered.problem, now)
-    return [*offered.effects, *broken]
+    out: Out = list(offered.effects)
+    if offered.problem is not None:
+        out += on_members.misbehaved(m, sender, offered.problem, now)
+    return out
 
 
-def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: float) -> Out:
+def on_records_verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: float) -> Out:
     """Admit the records whose signatures are valid, and blame the senders of the others."""
     result = m.admission.records_verified(batch, reasons)
     out = result.effects
     for record, sender, before in result.records:
         if before is not None and _is_overtaken(m, before, record):
             out += m.flags.overtake(before.key, before.root)
-        # We know every record that this index wrote, so this one is from a lost disk, or from after a backup.
-        out += m.flags.detach(record.key, record.sequence) if m.versions.is_ours(record) else []
+        if m.versions.is_ours(record):
+            # We know all that this index wrote, so this record is from a lost disk, or from after a backup.
+            out += m.flags.detach(record.key, record.sequence)
         out.append(Persist(record, is_received=True))
-        out += admitted(m, record, before, sender, now)
+        out += on_record_admitted(m, record, before, sender, now)
     for record in result.older:
-        out += m.older_versions.verified(record) + m.earlier.verified(record, now)
-    for record in (*result.tied, *filter(m.authorship.has_passed, result.older)):
-        out += m.authorship.tied(record, now) if record.origin == m.name else []
+        out += m.older_versions.verified(record)
+        out += m.earlier.verified(record, now)
+    # After a restore from a backup, we may have reused or passed the sequence of a record that we had lost.
+    passed = [record for record in result.older if m.authorship.has_passed(record)]
+    for record in (*result.tied, *passed):
+        if record.origin == m.name:
+            out += m.authorship.tied(record, now)
     for sender, reason in result.refused:
         out += on_members.misbehaved(m, sender, reason, now)
     return out
@@ -130,37 +159,54 @@ def _is_overtaken(m: Machines, before: Record, received: Record) -> bool:
     return is_from_here and before.root != received.root and not KINDS[before.kind].live
 
 
-def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
+def on_record_admitted(
+    m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float
+) -> Out:
     """Handle a record that entered the catalog. It replaced `before`, and came from `sender`."""
     was_listed = before is not None and not m.catalog.unlisted(before)
-    out = m.expiry.admitted(record, now) + m.series.admitted(record)
+    out = m.expiry.admitted(record, now)
+    out += m.series.admitted(record)
     m.retention_rules.changed(record, now)
     m.awaiting.admitted(record, before, now)
     m.bucket.uploads.changed(record, now)
     m.bucket.kept.check(record, now)
     if before is not None:
-        m.older_versions.replaced(before, record)
-        out += m.undo.forget(record.key)
-        if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
-            out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
-        if (held := m.versions.visible(record.key)) is not None and m.placement.is_irreplaceable(held):
-            m.earlier.changed(now)
-    listed = not m.catalog.unlisted(record)
-    out += _report(m, record, was_listed, now)
-    if listed and record.origin != m.name:
+        out += _on_record_replaced(m, record, before, now)
+    is_listed = not m.catalog.unlisted(record)
+    out += _report_admission(m, record, was_listed, now)
+    if is_listed and record.origin != m.name:
         m.keep.admitted(record, now)
+
     # Spread every record, whether or not it is listed.
     m.count("records_admitted")
     m.membership.catalog_changed()
     out += _spread(m, record, before, sender, now)
+
     if record.origin == m.name:
-        out += [] if sender is None else m.authorship.met(record, before, now)
+        if sender is not None:
+            out += m.authorship.met(record, before, now)
     elif not KINDS[record.kind].live:
         out += m.authorship.rival_admitted(record, before, now)
-    if not listed:
+
+    if is_listed:
+        out += m.trash.superseded(record, before)
+        out += _on_version_listed(m, record, before, sender, now)
+    else:
         out += m.requests.entered(record, now)
-        return out + ended(m, record, now)
-    return out + m.trash.superseded(record, before) + _listed(m, record, before, sender, now)
+        out += ended(m, record, now)
+    return out
+
+
+def _on_record_replaced(m: Machines, record: Record, before: Record, now: float) -> Out:
+    """Update what we keep about an artifact's previous record, and about our copy of it."""
+    m.older_versions.replaced(before, record)
+    out = m.undo.forget(record.key)
+    if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
+        out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
+    held = m.versions.visible(record.key)
+    if held is not None and m.placement.is_irreplaceable(held):
+        m.earlier.changed(now)
+    return out
 
 
 def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
@@ -179,14 +225,16 @@ def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId |
     return out
 
 
-def _report(m: Machines, record: Record, was_listed: bool, now: float) -> Out:
+def _report_admission(m: Machines, record: Record, was_listed: bool, now: float) -> Out:
     """Emit the event for a record that entered the catalog."""
     artifact = record.key.text
     unlisted = m.catalog.unlisted(record)
     if not unlisted:
         return [Tell(ArtifactAnnounced(artifact, record.sequence, record.size))]
     if unlisted is Unlisted.EXPIRED:
-        return [Tell(_expiry_event(m, record))] if was_listed else []
+        if not was_listed:
+            return []
+        return [Tell(_expiry_event(m, record))]
     out: Out = []
     if unlisted is Unlisted.NOT_PERMITTED:
         out += m.event_throttle.tell(record.origin, ArtifactNotPermitted(artifact, record.sequence), now)
@@ -196,38 +244,64 @@ def _report(m: Machines, record: Record, was_listed: bool, now: float) -> Out:
 
 
 def _expiry_event(m: Machines, record: Record) -> ArtifactExpired:
-    can_be_undone = m.catalog.has_ended_with_history(record) and not (
-        record.life.renamed or is_bundle(record)
-    )
-    last_version = record.sequence - record.withdrawn
-    return ArtifactExpired(record.key.text, record.sequence, last_version if can_be_undone else 0)
+    return ArtifactExpired(record.key.text, record.sequence, _restorable_sequence(m, record))
 
 
-def _listed(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
+def _restorable_sequence(m: Machines, record: Record) -> int:
+    """Return the version to which the user can roll back an expired artifact; 0 if there is none."""
+    if not m.catalog.has_ended_with_history(record):
+        return 0
+    if record.life.renamed or is_bundle(record):
+        return 0
+    if record.withdrawn:
+        return record.sequence - 1  # The end has a number of its own, but no content.
+    return record.sequence
+
+
+def _on_version_listed(
+    m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float
+) -> Out:
     """Handle a new listed version: download it if we want it, and resume what waited for its record."""
-    out: Out = []
-    # An author that sends its own record holds the content, unless the record is a rollback.
-    is_from_holder = sender == record.signer and not is_rollback(record)
-    if sender is not None and is_from_holder and not m.batches.is_ahead_of_holdings(record):
-        # Without a link the author will not announce that it dropped the previous version, so assume it.
-        gone = b"" if before is None or m.dialing.linked(sender) else entry_of(before)
-        m.replica_map.note(Holding(entry_of(record), gone), sender)
+    if sender == record.signer:
+        _note_copy_of_author(m, record, before)
     m.survivors.admitted(record, now)
-    on_copies.changed_here(m, record.key, now)
-    out += m.ranking.changed(record, now)
-    conflict = m.catalog.conflict(record.kind, record.name)
-    if conflict is not None and record in conflict and conflict[0].root != conflict[1].root:
-        winner, loser = conflict
-        out.append(Tell(ArtifactConflict(record.kind, record.name, winner.origin, loser.origin)))
-    out += _author_changed(m, record, before)
+    on_copies.update_indexes(m, record.key, now)
+    out = m.ranking.changed(record, now)
+    out += _report_conflict(m, record)
+    out += _report_author_change(m, record, before)
     if m.rules.wants_now(record, now):
         out += m.transfer.want(record, now)
     out += m.offers.entered(record, now)
     out += m.requests.entered(record, now)
-    return out + m.shared_storage.entered(record, now)
+    out += m.shared_storage.entered(record, now)
+    return out
 
 
-def _author_changed(m: Machines, record: Record, before: Record | None) -> Out:
+def _note_copy_of_author(m: Machines, record: Record, before: Record | None) -> None:
+    """Count an author that has sent us its own record as a holder of that version."""
+    if is_rollback(record):
+        return  # Its author may still have to download the content.
+    if m.batches.is_ahead_of_holdings(record):
+        return
+    dropped = b""
+    if before is not None and not m.dialing.linked(record.signer):
+        # Without a link the author will not announce that it dropped the previous version, so assume it.
+        dropped = entry_of(before)
+    m.replica_map.note(Holding(entry_of(record), dropped), record.signer)
+
+
+def _report_conflict(m: Machines, record: Record) -> Out:
+    """Emit `ArtifactConflict` if this record conflicts with another author's, whose content differs."""
+    conflict = m.catalog.conflict(record.kind, record.name)
+    if conflict is None or record not in conflict:
+        return []
+    winner, loser = conflict
+    if winner.root == loser.root:
+        return []
+    return [Tell(ArtifactConflict(record.kind, record.name, winner.origin, loser.origin))]
+
+
+def _report_author_change(m: Machines, record: Record, before: Record | None) -> Out:
     """Emit `AuthorChanged` if this record displaces another origin's as the current one."""
     if KINDS[record.kind].live or m.catalog.newer_author(record):
         return []
@@ -248,7 +322,7 @@ def _author_changed(m: Machines, record: Record, before: Record | None) -> Out:
     return [Tell(AuthorChanged(record.kind, record.name, record.origin, latest.origin))]
 
 
-def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
+def on_want_changed(m: Machines, change: WantChanged, now: float) -> Out:
     """Start or stop downloading a version after the policy re-evaluated it."""
     record = change.record
     if m.catalog.get(record.key) != record:
@@ -257,21 +331,30 @@ def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
         return []
     if change.wanted:
         return m.transfer.want(record, now)
-    begun = m.transfer.wanted(record.key)
+    downloading = m.transfer.wanted(record.key)
+    is_disk_full = change.code == "disk"
     if m.versions.visible(record.key):
         m.backups.holders_changed(record, now)
-    elif begun and m.backups.is_needless(record):
-        return m.transfer.unwant(record.key, now) + m.transfer.discard(begun.root)
-    if begun and change.code != "disk" and m.rules.is_outranked_for(m.me, record):
+    elif downloading and m.backups.is_needless(record):
+        return _abandon_download(m, record.key, downloading.root, now)
+    if downloading and not is_disk_full and m.rules.is_outranked_for(m.me, record):
         # A new player began this model before it knew the later ones. The download will never be resumed.
-        return m.transfer.unwant(record.key, now) + m.transfer.discard(begun.root)
+        return _abandon_download(m, record.key, downloading.root, now)
     # A full disk stops only downloads that have not begun; running ones already have their space.
-    return m.transfer.unwant(record.key, now, running=change.code != "disk")
+    return m.transfer.unwant(record.key, now, running=not is_disk_full)
 
 
-def rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
+def _abandon_download(m: Machines, key: ArtifactKey, root: bytes, now: float) -> Out:
+    """Stop a download, and discard what has arrived of it."""
+    out = m.transfer.unwant(key, now)
+    out += m.transfer.discard(root)
+    return out
+
+
+def on_rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
     """Fetch a version that is no longer outranked, or treat one that now is as a backup copy."""
-    record, out = change.record, Out()
+    record = change.record
+    out: Out = []
     m.keep.changed(record.key, now)
     if m.rules.is_outranked_for(m.me, record):
         # A program that calls `wait` after every save has requested each trainer's version in its turn.
@@ -284,14 +367,16 @@ def rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
         m.pushes.cancel(record)  # Its targets may never fetch it now.
     if m.rules.wants_now(record, now):
         out.append(WantChanged(record, wanted=True))
-    elif isinstance(verdict := m.rules.wanting(record), No):
+        return out
+    verdict = m.rules.wanting(record)
+    if isinstance(verdict, No):
         out.append(WantChanged(record, wanted=False, code=verdict.code))
     return out
 
 
-def survivor_changed(m: Machines, change: SurvivorChanged, now: float) -> Out:
+def on_survivor_changed(m: Machines, change: SurvivorChanged, now: float) -> Out:
     """Handle an artifact that was lost or found."""
-    on_copies.changed_here(m, change.record.key, now)
+    on_copies.update_indexes(m, change.record.key, now)
     return []
 
 
@@ -301,30 +386,42 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     Unless it expired, its files stay and are still served; only this node's own `keep` removes them.
     """
     key = record.key
-    m.outline.update(m.catalog.in_memory(key.hash) or record)
+    m.outline.update(_newest_in_memory(m, record))
     m.membership.catalog_changed()
     m.expiry.check(record, now)
     m.archiving.consider(record, now)
     m.shared_storage.forget(key)
     m.rules.forget(key)
-    on_copies.changed_here(m, key, now)
+    on_copies.update_indexes(m, key, now)
     m.repair.gone(key)
     m.survivors.ended(key)
-    out = m.flags.forget(key) + m.trash.superseded(m.catalog.in_memory(key.hash) or record, None)
-    out += m.stragglers.ended(key, now) + m.earlier.ended(key) + m.ranking.changed(record, now)
-    return out + m.requests.ended(key.hash, m.catalog.unlisted(record).value, now)
+    out = m.flags.forget(key)
+    out += m.trash.superseded(_newest_in_memory(m, record), None)
+    out += m.stragglers.ended(key, now)
+    out += m.earlier.ended(key)
+    out += m.ranking.changed(record, now)
+    out += m.requests.ended(key.hash, m.catalog.unlisted(record).value, now)
+    return out
 
 
-def expired(m: Machines, notice: Expired, now: float) -> Out:
+def _newest_in_memory(m: Machines, record: Record) -> Record:
+    """Return the catalog's record of this artifact, or `record` itself if that is archived."""
+    return m.catalog.in_memory(record.key.hash) or record
+
+
+def on_record_expired(m: Machines, notice: Expired, now: float) -> Out:
     """Handle a record whose lifetime has just ended."""
     record = notice.record
     return [Tell(_expiry_event(m, record)), *ended(m, record, now)]
 
 
-def archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:
+def on_records_archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:
     """Drop what is kept about the records that the driver has archived; None: its write failed."""
     m.archiving.stored(records, now)
-    for key in (record.key for record in records or ()):
+    if records is None:
+        return
+    for record in records:
+        key = record.key
         if m.catalog.in_memory(key.hash) is None:
             m.authorship.archived(key)
             m.retention_rules.archived(key)
@@ -335,40 +432,59 @@ def archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:
 # --- our own records ------------------------------------------------------------------------------
 
 
-def persisted(m: Machines, record: Record, now: float) -> Out:
+def on_record_persisted(m: Machines, record: Record, now: float) -> Out:
     """Handle a persisted record. If it is our own, admit and announce it."""
     ticket = m.authorship.record_persisted(record)
     if ticket is None:
         return []
     before = m.catalog.get(record.key)
-    if before is None or before.sequence < record.sequence or record.sequence == MAX_SEQUENCE:
+    is_newer = before is None or before.sequence < record.sequence
+    if is_newer or record.sequence == MAX_SEQUENCE:
         m.catalog.admit(record)
     if m.catalog.get(record.key) != record:
+        # Another record of this artifact has entered the catalog while ours was being written.
         return m.authorship.again(record.key)
     out: Out = []
-    if before is not None and before.root != record.root:
-        out += m.flags.detach(record.key, 0) + m.flags.forget_overtaken(record.key)
-    if record.withdrawn or (m.authorship.is_amending(record.key) and not m.inventory.holds_content(record)):
-        out += admitted(m, record, before, None, now)  # It has no content to spread.
+    has_new_content = before is not None and before.root != record.root
+    if has_new_content:  # These two flags were about the previous file.
+        out += m.flags.detach(record.key, 0)
+        out += m.flags.forget_overtaken(record.key)
+    if _has_no_content_to_spread(m, record):
+        out += on_record_admitted(m, record, before, None, now)
     else:
-        out += _published(m, record, before, now)
+        out += _on_version_published(m, record, before, now)
     out.append(Published(ticket, record, unchanged=False))
     out += m.authorship.next_after(record.key)
     return out
 
 
-def _published(m: Machines, record: Record, before: Record | None, now: float) -> Out:
+def _has_no_content_to_spread(m: Machines, record: Record) -> bool:
+    """Return whether our record is a withdrawal, or only amends a version that we no longer hold."""
+    if record.withdrawn:
+        return True
+    return m.authorship.is_amending(record.key) and not m.inventory.holds_content(record)
+
+
+def _on_version_published(m: Machines, record: Record, before: Record | None, now: float) -> Out:
     """Make a version of ours visible, and push it to the first peers."""
     out: Out = []
     visible = m.versions.visible(record.key)
-    has_content = not is_rollback(record) or (visible is not None and visible.root == record.root)
-    if has_content:
-        out += on_copies.became_visible(m, record, now)
+    is_content_visible = visible is not None and visible.root == record.root
+    if not is_rollback(record) or is_content_visible:  # A rollback to other content is pulled below.
+        out += on_copies.on_copy_added(m, record, now)
     out += m.transfer.superseded(record, now)
-    out += admitted(m, record, before, None, now)
+    out += on_record_admitted(m, record, before, None, now)
     if is_rollback(record):
         out += m.older_versions.offer_rollback(record, m.placement.rollback_sources(record))
-        out += m.fetching.pull(record, PRIORITIES.index("high"), None, now)[1]
+        _code, pull_effects = m.fetching.pull(record, PRIORITIES.index("high"), None, now)
+        out += pull_effects
+    out += _push(m, record, now)
+    return out
+
+
+def _push(m: Machines, record: Record, now: float) -> Out:
+    """Choose the first peers that should pull our new version, and track whether it reaches them."""
+    out: Out = []
     targets, refusals = m.rules.push_targets(record, now)
     if record.is_routine:
         targets = [peer for peer in targets if m.announcing.is_notified(peer, record)]
@@ -379,11 +495,19 @@ def _published(m: Machines, record: Record, before: Record | None, now: float) -
     return out + m.pushes.began(record, m.rules.plan(record.kind).name, names, now)
 
 
-def _announce(m: Machines, record: Record, to: Iterable[PeerId]) -> Out:
+def _announce(m: Machines, record: Record, targets: Iterable[PeerId]) -> Out:
     """Send a record to its push targets, or open links to them, so that they pull immediately."""
-    news, set_ = News((record.packed,)), m.catalog.set_of(record)
-    knowing = [peer for peer in to if m.knows_set(peer, set_)]
-    return [Send(peer, news, LINK) if m.dialing.linked(peer) else NeedLink(peer) for peer in knowing]
+    news = News((record.packed,))
+    catalog_set = m.catalog.set_of(record)
+    out: Out = []
+    for peer in targets:
+        if not m.knows_set(peer, catalog_set):
+            continue
+        if m.dialing.linked(peer):
+            out.append(Send(peer, news, LINK))
+        else:
+            out.append(NeedLink(peer))
+    return out
 
 
 def roll_back(
@@ -397,12 +521,15 @@ def roll_back(
     overrides_file: bool = True,
 ) -> Out:
     """Publish the content of `target` in place of the version `current`; answered like `publish`."""
-    key, out = target.key._replace(origin=m.name), Out()
-    for record in m.versions.drop_overwritten(key, target.root):
-        out += [Drop(record), *on_copies.no_longer_held(m, record, now)]
-    own = m.catalog.get(key) if overrides_file else None
-    draft = rollback_draft(ticket, target, current, own, m.clock.wall(now), partners)
-    return out + m.authorship.publish(draft, now)
+    own_key = target.key._replace(origin=m.name)
+    out: Out = []
+    for record in m.versions.drop_overwritten(own_key, target.root):
+        out.append(Drop(record))
+        out += on_copies.on_copy_dropped(m, record, now)
+    overridden = m.catalog.get(own_key) if overrides_file else None
+    draft = rollback_draft(ticket, target, current, overridden, m.clock.wall(now), partners)
+    out += m.authorship.publish(draft, now)
+    return out
 
 
 def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> Out:

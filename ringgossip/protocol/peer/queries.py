@@ -66,8 +66,10 @@ class Queries(MemberQueries):
 
     def __init__(self, m: Machines) -> None:
         super().__init__(m.membership)
-        self._m, context = m, m.context
-        self._views = views = Views(context, m.shared_storage)
+        self._m = m
+        context = m.context
+        views = Views(context, m.shared_storage)
+        self._views = views
         explainer = m.explainer
         waiting = Waiting(context)
         search = Search(context, views)
@@ -103,7 +105,7 @@ class Queries(MemberQueries):
         self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
         self.with_root = m.catalog.with_root
-        self.rivals = m.catalog.rivals  # the same, without reading archived records that hide nothing
+        self.rivals = m.catalog.rivals  # like `named`, without reading archived records that hide nothing
         self.latest = m.catalog.latest
         self.steps = m.catalog.steps
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
@@ -233,16 +235,17 @@ class Queries(MemberQueries):
         nodes = catalog.nodes_of(name)
         if catalog.may_hide_others(set(nodes)):
             return None
-        return [record.key for node in nodes for record in catalog.authored(node).values()]
+        keys: list[ArtifactKey] = []
+        for node in nodes:
+            keys += [record.key for record in catalog.authored(node).values()]
+        return keys
 
     def token_end(self, token: str) -> int:
         """Return the end that is in force for a token's nodes; 0 if no node is known to have used it."""
-        used = (
-            certificate
-            for certificate in self._m.catalog.certificates()
-            if certificate.grant and certificate.grant.token == token
-        )
-        return next((self.extended(certificate).not_after for certificate in used), 0)
+        for certificate in self._m.catalog.certificates():
+            if certificate.grant and certificate.grant.token == token:
+                return self.extended(certificate).not_after
+        return 0
 
     def contacts(self) -> Contacts:
         """Return from whom this node has learned what exists, since the start."""
@@ -257,9 +260,11 @@ class Queries(MemberQueries):
         )
 
     def may_be_outdated(self) -> bool:
-        """Return whether this node has had company, but has heard no member or bucket since its start."""
+        """Return whether this node remembers members, but has heard no member or bucket since its start."""
         contacts = self.contacts()
-        return not (contacts.has_compared or contacts.has_read_bucket or self._m.remembered.is_empty())
+        if contacts.has_compared or contacts.has_read_bucket:
+            return False
+        return not self._m.remembered.is_empty()
 
     def join_failed(self) -> bool:
         """Return whether every seed and every remembered member was dialled in vain."""
@@ -304,26 +309,35 @@ class Queries(MemberQueries):
     def can_be_left(self, record: Record) -> bool:
         """Return whether the bucket has a version, or a staying member that is linked and not suspected."""
         m = self._m
-        linked = filter(m.dialing.linked, m.guard.other_holders(record))
-        holders = m.placement.staying(peer for peer in linked if not m.membership.suspected(peer))
+        reachable = (
+            peer
+            for peer in m.guard.other_holders(record)
+            if m.dialing.linked(peer) and not m.membership.suspected(peer)
+        )
+        holders = m.placement.staying(reachable)
         return are_enough(Purpose.STOP, m.placement.with_bucket(record, holders))
-
-    def all_members_take_empty_models(self) -> bool:
-        """Return whether no living member would refuse an empty file of that kind, as 0.6.0 does."""
-        return all(EMPTY in member.facts.abilities for member in self.members() if member.is_live)
 
     def holders_of_all(self, records: Iterable[Record]) -> list[str]:
         """Return the other nodes, and the bucket, that each have all these versions or later ones."""
-        holders = [set(self.receipt(record.key, record).holders) for record in records]
-        return sorted(set.intersection(*holders)) if holders else []
+        holder_sets = [set(self.receipt(record.key, record).holders) for record in records]
+        if not holder_sets:
+            return []
+        return sorted(set.intersection(*holder_sets))
+
+    def all_members_take_empty_models(self) -> bool:
+        """Return whether no living member would refuse an empty file of that kind, as 0.6.0 does."""
+        return self._all_living_members_have(EMPTY)
 
     def all_members_take_symlinks(self) -> bool:
         """Return whether no living member would deliver a symlink as a text file, as 0.7.0 does."""
-        return all(SYMLINKS in member.facts.abilities for member in self.members() if member.is_live)
+        return self._all_living_members_have(SYMLINKS)
 
     def all_members_take_any_games_name(self) -> bool:
         """Return whether no living member would refuse games for their suffix, as 0.6.0 does."""
-        return all(FORMATS in member.facts.abilities for member in self.members() if member.is_live)
+        return self._all_living_members_have(FORMATS)
+
+    def _all_living_members_have(self, ability: str) -> bool:
+        return all(ability in member.facts.abilities for member in self.members() if member.is_live)
 
     def is_ending_names(self) -> bool:
         """Return whether ends may be on their way: being signed, not yet announced, or being uploaded."""
@@ -348,14 +362,14 @@ class Queries(MemberQueries):
         newest = m.catalog.get(key)
         if newest is None:
             return set()
-        sequences = range(newest.life.since + 1, epoch_start(newest))
-        announced = m.replica_map.versions_of(key.hash).items()
-        earlier = {
-            entry
-            for entry, peers in announced
-            if version_of(entry)[0] in sequences and m.placement.living(peers)
-        }
-        return earlier.difference(map(entry_of, m.versions.held(key)))
+        earlier_sequences = range(newest.life.since + 1, epoch_start(newest))
+        held_by_others: set[bytes] = set()
+        for entry, holders in m.replica_map.versions_of(key.hash).items():
+            sequence, _root = version_of(entry)
+            if sequence in earlier_sequences and m.placement.living(holders):
+                held_by_others.add(entry)
+        held_here = [entry_of(record) for record in m.versions.held(key)]
+        return held_by_others.difference(held_here)
 
     def is_of_earlier_folder(self, record: Record) -> bool:
         """Return whether a version has our name, but its file was never published from this data folder."""
@@ -369,7 +383,9 @@ class Queries(MemberQueries):
     def is_restorable(self, key: ArtifactKey) -> bool:
         """Return whether this is an expired artifact of ours, which a pin brings back from its file."""
         newest = self.record(key)
-        return key.origin == self._m.name and newest is not None and self.unlisted(newest) is Unlisted.EXPIRED
+        if key.origin != self._m.name or newest is None:
+            return False
+        return self.unlisted(newest) is Unlisted.EXPIRED
 
     def problems(self, now: float) -> list[Problem]:
         """Return the problems that the state machines know of."""
@@ -397,14 +413,21 @@ class Queries(MemberQueries):
         ]
 
     def _tokens_in_use(self) -> set[str]:
-        certificates = filter(None, map(self.certificate, self.alive()))
-        return {certificate.grant.token for certificate in certificates if certificate.grant}
+        """Return the tokens with which the living members have joined."""
+        tokens: set[str] = set()
+        for peer in self.alive():
+            certificate = self.certificate(peer)
+            if certificate is not None and certificate.grant:
+                tokens.add(certificate.grant.token)
+        return tokens
 
     def shortage(self, now: float) -> Shortage:
         """Return a summary of `below_copies`, which is cheap even if every artifact lacks a copy."""
-        newest, earlier = self._m.repair.shortage(now), self._m.earlier.below()
-        oldest = max([newest.oldest, *(short.age for short in earlier)])
-        return Shortage(newest.artifacts + len(earlier), oldest, [*newest.worst, *earlier][:MAX_WORST])
+        of_newest = self._m.repair.shortage(now)
+        older_versions = self._m.earlier.below()
+        ages = [of_newest.oldest, *(short.age for short in older_versions)]
+        worst = [*of_newest.worst, *older_versions]
+        return Shortage(of_newest.artifacts + len(older_versions), max(ages), worst[:MAX_WORST])
 
     def below_copies(self, now: float) -> list[Short]:
         """Return the under-replicated versions that this peer repairs, the most endangered first."""
@@ -441,7 +464,9 @@ class Queries(MemberQueries):
     def max_streams(self, peer: PeerId) -> int:
         """Return a member's limit of bulk connections; 1 for an unknown member."""
         member = self.member(peer)
-        return 1 if member is None else max_streams(member.facts.abilities)
+        if member is None:
+            return 1
+        return max_streams(member.facts.abilities)
 
     def can_use_relay(self, peer: PeerId) -> bool:
         """Return whether a member is alive, and so can use relays (see `wire/messages.py`)."""
@@ -450,7 +475,9 @@ class Queries(MemberQueries):
     def is_relay(self, peer: PeerId) -> bool:
         """Return whether a member is alive and acts as a relay for others."""
         member = self.member(peer)
-        return self.can_use_relay(peer) and member is not None and LEAF not in member.facts.abilities
+        if member is None or not self.can_use_relay(peer):
+            return False
+        return LEAF not in member.facts.abilities
 
     def may_forward(self, now: float) -> float:
         """Return the seconds until we may relay more traffic; `NEVER` if the budget is used up."""

@@ -35,7 +35,11 @@ class Schedule:
         extra: Callable[[], float],
         tasks: Tasks,
     ) -> None:
-        """`timed` is in wake order and includes `of_transfers`. `extra` is a deadline of the caller's."""
+        """Take the state machines that have timers.
+
+        `timed` has all but `membership`, in wake order. `of_transfers` are those among them that belong to
+        the scope `TRANSFERS`. `extra` returns one more deadline, whose work the caller does itself.
+        """
         self._membership = membership
         self._tasks = tasks
         self._machines = {
@@ -53,39 +57,50 @@ class Schedule:
 
     def touch(self, scope: Scope) -> None:
         """Note that the deadlines in `scope` may have moved."""
-        if scope:
-            self._due = None
-            if scope is ALL:
-                self._others_due = None
-                self._tasks.changed = True
+        if scope is MEMBERSHIP:
+            return
+        self._due = None
+        if scope is ALL:
+            self._others_due = None
+            self._tasks.changed = True
 
     def next_wakeup(self) -> float:
         """Return the earliest deadline."""
-        due, rest = self._membership.next_wakeup(), self._due
-        if rest is None:
-            rest = self._refresh()
+        membership_due = self._membership.next_wakeup()
+        due = self._due
+        if due is None:
+            due = self._refresh()
         if self._tasks.running:
-            rest = min(rest, self._tasks.next_wakeup())
-        return due if due < rest else rest
+            due = min(due, self._tasks.next_wakeup())
+        if membership_due < due:
+            return membership_due
+        return due
 
     def to_wake(self, now: float) -> tuple[Iterator[Machine], Scope]:
         """Return the state machines that are due, in wake order, and the scope that they are taken from.
 
         Each deadline is read only when its turn comes, because waking an earlier machine may move it.
         """
-        rest = self._refresh() if self._due is None else self._due
+        due = self._due
+        if due is None:
+            due = self._refresh()
+        scope = ALL
         if self._membership.next_wakeup() <= now:
-            scope = MEMBERSHIP if now < rest else ALL
-        else:
-            scope = TRANSFERS if self._others_due is not None and now < self._others_due else ALL
-        return (machine for machine in self._machines[scope] if machine.next_wakeup() <= now), scope
+            if now < due:
+                scope = MEMBERSHIP  # Nothing else is due.
+        elif self._others_due is not None and now < self._others_due:
+            scope = TRANSFERS  # Only these can be due.
+        due_machines = (machine for machine in self._machines[scope] if machine.next_wakeup() <= now)
+        return due_machines, scope
 
     def _refresh(self) -> float:
-        due = self._others_due
-        if due is None:
-            due = self._others_due = min([deadline() for deadline in self._other_deadlines])
-        for deadline in self._transfer_deadlines:
-            if (when := deadline()) < due:
-                due = when
-        self._due = due
-        return due
+        """Fill the cache, and return the earliest deadline outside `MEMBERSHIP`."""
+        if self._others_due is None:
+            self._others_due = min([next_wakeup() for next_wakeup in self._other_deadlines])
+        earliest = self._others_due
+        for next_wakeup in self._transfer_deadlines:
+            deadline = next_wakeup()
+            if deadline < earliest:
+                earliest = deadline
+        self._due = earliest
+        return earliest

@@ -1,7 +1,6 @@
 """`gc`: remove the copies of artifacts that have ended, as far as the guard allows."""
 
 from dataclasses import replace
-from itertools import filterfalse
 from typing import Final
 
 from ringgossip.content.record import Record
@@ -14,7 +13,7 @@ from ringgossip.protocol.requests.tasks import Pause, Task
 
 FORCE: Final = "--force removes it"
 _PLEDGE_SECONDS: Final = 10.0  # How long each batch waits for other nodes to promise to keep their copies.
-_BATCH: Final = 200
+_BATCH_SIZE: Final = 200
 _IN_USE: Final = "a `wait` or `rollback` has just asked for it; try again later"
 _REASON: Final = "`gc` removed it"
 
@@ -25,49 +24,83 @@ def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
     held = sorted(m.inventory.versions(), key=lambda record: record.sequence)
     ended = [record for record in held if m.endings.ended(record) and record not in request.users_files]
     # Sidecars can go only after their file.
-    files, bundles = list(filterfalse(is_bundle, ended)), list(filter(is_bundle, ended))
+    files = [record for record in ended if not is_bundle(record)]
+    sidecar_bundles = [record for record in ended if is_bundle(record)]
     rows: list[GcRow] = []
-    for records in (*_batches(files), *_batches(bundles)):
-        batch = [
-            GcRow(record, m.versions.visible(record.key) == record, m.endings.ended(record))
-            for record in records
-        ]
-        staying = yield from _remove(m, [row.record for row in batch], request)
-        rows += [row._replace(obstacle=staying.get(row.record, "")) for row in batch]
+    for batch in _batches(files) + _batches(sidecar_bundles):
+        batch_rows = [_row_of(m, record) for record in batch]  # The removal changes what they say.
+        obstacles = yield from _remove(m, batch, request)
+        rows += [row._replace(obstacle=obstacles.get(row.record, "")) for row in batch_rows]
     if request.force:
-        trash = [record for record in m.trash.records() if not m.inventory.holds(record)]
-        rows += [GcRow(record, False, "history") for record in trash]
-        in_use = set(m.trash.records()).difference(row.record for row in rows)
-        rows += [GcRow(record, False, "history", _IN_USE) for record in m.trash.records() if record in in_use]
-        for records in () if request.dry_run else _batches(trash):
-            yield Pause(m.trash.delete(filter(m.trash.__contains__, records), _REASON), m.tasks.now)
+        reported = {row.record for row in rows}
+        rows += yield from _empty_trash(m, reported, dry_run=request.dry_run)
+    return rows
+
+
+def _row_of(m: Machines, record: Record) -> GcRow:
+    is_newest = m.versions.visible(record.key) == record
+    return GcRow(record, is_newest, m.endings.ended(record))
+
+
+def _empty_trash(m: Machines, reported: set[Record], *, dry_run: bool) -> Task[list[GcRow]]:
+    """Delete the trash, and return its rows.
+
+    A version that a request has put back into the inventory stays. It gets no second row if it is `reported`.
+    """
+    unused = [record for record in m.trash.records() if not m.inventory.holds(record)]
+    rows = [GcRow(record, is_newest=False, ended="history") for record in unused]
+    for record in m.trash.records():
+        if m.inventory.holds(record) and record not in reported:
+            rows.append(GcRow(record, is_newest=False, ended="history", obstacle=_IN_USE))
+    if dry_run:
+        return rows
+    for batch in _batches(unused):
+        still_in_trash = (record for record in batch if record in m.trash)
+        yield Pause(m.trash.delete(still_in_trash, _REASON), m.tasks.now)
     return rows
 
 
 def _batches(records: list[Record]) -> list[list[Record]]:
-    return [records[start : start + _BATCH] for start in range(0, len(records), _BATCH)]
+    return [records[start : start + _BATCH_SIZE] for start in range(0, len(records), _BATCH_SIZE)]
 
 
 def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[Record, str]]:
     """Remove the copies in `batch` that may go; return the others, each with the reason."""
-    cause, deadline = Cause.FORCED_GC if request.force else Cause.GC, m.tasks.now + _PLEDGE_SECONDS
+    cause = Cause.FORCED_GC if request.force else Cause.GC
+    deadline = m.tasks.now + _PLEDGE_SECONDS
+    obstacles: dict[Record, str] = {}
+    pending: list[Record] = []
+    for record in _still_held(m, batch):
+        obstacle = _why_kept(m, record, cause)
+        if obstacle:
+            obstacles[record] = obstacle
+        else:
+            pending.append(record)
+    if request.dry_run:
+        return obstacles  # A dry run requests no pledges, because they would be binding.
 
-    def obstacle(record: Record) -> str:
-        removal = RemoveCopy(record, cause, _REASON, tuple(m.guard.other_holders(record)))
-        if despite_force := m.guard.obstacle(replace(removal, cause=Cause.FORCED_GC), m.tasks.now):
-            return obstacle_text(despite_force)
-        found = m.guard.obstacle(removal, m.tasks.now)
-        return f"{obstacle_text(found)}; {FORCE}" if found else ""
-
-    batch = list(filter(m.inventory.holds, batch))
-    staying = {record: why for record in batch if (why := obstacle(record))}
-    # A dry run requests no pledges, because they would be binding.
-    pending = [] if request.dry_run else [record for record in batch if record not in staying]
-    while (pending := list(filter(m.inventory.holds, pending))) and m.tasks.now < deadline:
+    while pending and m.tasks.now < deadline:
         out: Out = []
         for record in pending:
             out += m.eviction.release(RemoveCopy(record, cause, _REASON), m.tasks.now)
         yield Pause(out, deadline)
-    return staying | {
-        record: obstacle(record) or f"no other node pledged to keep it; {FORCE}" for record in pending
-    }
+        pending = _still_held(m, pending)
+    for record in pending:
+        obstacles[record] = _why_kept(m, record, cause) or f"no other node pledged to keep it; {FORCE}"
+    return obstacles
+
+
+def _still_held(m: Machines, records: list[Record]) -> list[Record]:
+    return [record for record in records if m.inventory.holds(record)]
+
+
+def _why_kept(m: Machines, record: Record, cause: Cause) -> str:
+    """Return why a copy must stay even if all other holders pledge theirs; empty if it may go."""
+    removal = RemoveCopy(record, cause, _REASON, tuple(m.guard.other_holders(record)))
+    despite_force = m.guard.obstacle(replace(removal, cause=Cause.FORCED_GC), m.tasks.now)
+    if despite_force:
+        return obstacle_text(despite_force)
+    obstacle = m.guard.obstacle(removal, m.tasks.now)
+    if obstacle:
+        return f"{obstacle_text(obstacle)}; {FORCE}"
+    return ""

@@ -5,6 +5,7 @@ good weights leaves that beside them. But a later file may as well be an indepen
 which it is. So the rollback names such files, and the user decides.
 """
 
+from collections.abc import Iterable
 from posixpath import commonpath, dirname
 from typing import Final
 
@@ -20,7 +21,7 @@ from ringgossip.protocol.peer.verbs import versions
 from ringgossip.protocol.requests.answers import KeptVersion
 from ringgossip.protocol.requests.tasks import Task
 
-_MAX_NAMED: Final = 50
+_MAX_NAMED: Final = 50  # files that get a warning of their own
 
 
 def later_files(m: Machines, save: list[Record]) -> list[Record]:
@@ -28,38 +29,66 @@ def later_files(m: Machines, save: list[Record]) -> list[Record]:
 
     First come those that were saved with the versions to be replaced, then the others in the save's folder.
     """
-    kind, saved_at = save[0].kind, _time_of(save)
-    restored = dict.fromkeys(record.name for record in save)
-    related: dict[str, Record] = {}
-    for name in restored:
-        if name not in related and (current := m.catalog.latest(kind, name)) is not None:
-            related |= members_of(current, lambda partner: m.catalog.named(kind, partner)).files
-    folder = commonpath([dirname(name.removesuffix("/")) for name in restored])
-    prefix = f"{folder}/" if folder else ""
-    later = {record.name for record in m.catalog.listed(kind) if record.life.published_at > saved_at}
-    names = [name for name in later.difference(restored) if name in related or name.startswith(prefix)]
-    names.sort(key=lambda name: (name not in related, name))
-    counting = filter(None, (m.catalog.latest(kind, name) for name in names))
-    return [record for record in counting if record.life.published_at > saved_at and not is_bundle(record)]
+    kind = save[0].kind
+    saved_at = _time_of(save)
+    restored_names = dict.fromkeys(record.name for record in save)
+    later_names = {record.name for record in m.catalog.listed(kind) if record.life.published_at > saved_at}
+    later_names.difference_update(restored_names)
+
+    in_replaced_saves = later_names & _names_in_current_saves(m, kind, restored_names)
+    folder = _common_folder(restored_names)
+    in_same_folder = [name for name in later_names - in_replaced_saves if name.startswith(folder)]
+
+    files = []
+    for name in sorted(in_replaced_saves) + sorted(in_same_folder):
+        current = m.catalog.latest(kind, name)
+        if current is None or is_bundle(current):
+            continue
+        if current.life.published_at > saved_at:
+            files.append(current)
+    return files
+
+
+def _names_in_current_saves(m: Machines, kind: str, names: Iterable[str]) -> set[str]:
+    """Return the names of all files of the saves to which the current versions of `names` belong."""
+    saved_names: set[str] = set()
+    for name in names:
+        if name in saved_names:
+            continue
+        current = m.catalog.latest(kind, name)
+        if current is not None:
+            save = members_of(current, lambda partner: m.catalog.named(kind, partner))
+            saved_names.update(save.files)
+    return saved_names
+
+
+def _common_folder(names: Iterable[str]) -> str:
+    """Return the deepest folder that has all these names, with a final slash; empty for the top level."""
+    folder = commonpath([dirname(name.removesuffix("/")) for name in names])
+    return f"{folder}/" if folder else ""
 
 
 def warnings_of(m: Machines, save: list[Record], later: list[Record], deadline: float) -> Task[list[str]]:
     """Return a line for each of the `later_files` that the user has not undone yet."""
     if not later:
         return []
-    kind, saved_at = save[0].kind, _time_of(save)
+    kind = save[0].kind
+    saved_at = _time_of(save)
     deadline = min(deadline, m.tasks.now + versions.QUERY_TIMEOUT)
     history = yield from versions.ended_versions(m, Slot(kind, "", ""), deadline)
     lines = []
     for record in later[:_MAX_NAMED]:
         announced = yield from versions.find(m, Slot(kind, "", record.name), deadline, across_ends=True)
         ended = [version for version in history if version.key.name == record.name]
-        lines.append(_warning(record, versions.merged(kind, announced, ended), saved_at))
-    if more := len(later[_MAX_NAMED:]):
+        warning = _warning(record, versions.merge_listings(kind, announced, ended), saved_at)
+        if warning:
+            lines.append(warning)
+    omitted = len(later) - _MAX_NAMED
+    if omitted > 0:
         lines.append(
-            f"{more:,} more files stay as later saves left them: see `ringgossip artifacts {quoted(kind)}`"
+            f"{omitted:,} more files stay as later saves left them: see `ringgossip artifacts {quoted(kind)}`"
         )
-    return list(filter(None, lines))
+    return lines
 
 
 def _time_of(save: list[Record]) -> int:
@@ -68,14 +97,14 @@ def _time_of(save: list[Record]) -> int:
 
 def _warning(record: Record, known: list[KeptVersion], saved_at: int) -> str:
     """Return how to get a name back to its state at `saved_at`; empty if it has that."""
-    then = next((version for version in known if version.published_at <= saved_at), None)
-    if then is not None and not 0 < then.ended_at <= saved_at:
-        if record.metadata.get(ROLLBACK_OF) == f"{then.key.origin}@{then.sequence}":
-            return ""
-        command = rollback_command(*then.key, then.sequence)
+    at_save = _last_published_by(known, saved_at)
+    if at_save is not None and not _had_ended_by(at_save, saved_at):
+        if record.metadata.get(ROLLBACK_OF) == f"{at_save.key.origin}@{at_save.sequence}":
+            return ""  # The user has already rolled it back.
+        command = rollback_command(*at_save.key, at_save.sequence)
         return f"{record.name} stays as a later save changed it; to undo that, run `{command}`"
-    first_came_later = record.sequence == 1 or (then is None and any(kept.sequence == 1 for kept in known))
-    if first_came_later:
+    first_version_came_later = at_save is None and any(version.sequence == 1 for version in known)
+    if record.sequence == 1 or first_version_came_later:
         return f"{record.name} stays, which a later save added; to undo that, {_how_to_remove(record)}"
     return (
         f"{record.name} stays as a later save wrote it, and no version from the time of this save was found; "
@@ -83,8 +112,22 @@ def _warning(record: Record, known: list[KeptVersion], saved_at: int) -> str:
     )
 
 
+def _last_published_by(latest_first: list[KeptVersion], moment: int) -> KeptVersion | None:
+    for version in latest_first:
+        if version.published_at <= moment:
+            return version
+    return None
+
+
+def _had_ended_by(version: KeptVersion, moment: int) -> bool:
+    is_end_known = version.ended_at > 0
+    return is_end_known and version.ended_at <= moment
+
+
 def _how_to_remove(record: Record) -> str:
-    if is_rollback(record) or not (is_committed(record) or is_mirrored(record) or record.life.partners):
+    """Return the instruction that ends a name, which depends on how it was published."""
+    is_from_mirror = is_committed(record) or is_mirrored(record) or bool(record.life.partners)
+    if is_rollback(record) or not is_from_mirror:
         command = f"ringgossip withdraw {quoted(record.key.text)}"
         return f"run `{command}` on {record.origin}, which ends its history, and delete the readers' copies"
     delete = f"delete it from the mirror DIR on {record.origin}"

@@ -21,33 +21,44 @@ from ringgossip.protocol.replicas.removal.offload_verification import Check
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.protocol.requests.tasks import Pause, Task
 
-_RESEND: Final = 1.0  # seconds until requests that got no answer are considered again
+_RESEND_INTERVAL: Final = 1.0  # seconds until requests that got no answer are considered again
 
 
 def plan(m: Machines, key: ArtifactKey, copies: int, force: bool) -> list[str]:
     """Return the nodes, and perhaps the bucket, that could verify a copy; or raise `OperationFailed`."""
-    before = m.catalog.get(key)
-    _require_lasting(m, key, NO_LIFE if before is None or before.withdrawn else before.life, force)
-    eligible = m.verification.eligible(key.kind, before)
+    newest = m.catalog.get(key)
+    life = NO_LIFE
+    if newest is not None and not newest.withdrawn:
+        life = newest.life
+    _require_cluster_keeps_content(m, key, life, force)
+    eligible = m.verification.eligible(key.kind, newest)
+    verifiers = [node.name for node in eligible]
     disks = len({node.place for node in eligible})
     # The bucket is read back only if it is needed, because that download may cost money.
-    bucket = disks < copies and m.placement.bucket.takes_offload(key.kind)
-    disks += bucket
+    if disks < copies and m.placement.bucket.takes_offload(key.kind):
+        verifiers.append(BUCKET_NAME)
+        disks += 1
     if disks < copies:
         raise OperationFailed(
             f"{key.text} is not offloaded: it needs {copies} lasting nodes with separate disks, and {disks} "
             f"can take {key.kind} now (not drained ones); start more, or lower --copies"
         )
-    return sorted([node.name for node in eligible] + [BUCKET_NAME] * bucket)
+    return sorted(verifiers)
 
 
 def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
-    """Return the holders that have verified the version."""
-    record, copies, deadline = request.record, request.copies, m.tasks.now + request.timeout
+    """Wait until enough holders have verified the version, and return their names.
+
+    Raise `TimedOut` or `OperationFailed` if the file must stay.
+    """
+    record = request.record
     key = record.key
-    _require_lasting(m, key, record.life, request.force, request.root)
-    bucket = BUCKET_NAME in plan(m, key, copies, request.force)
-    check = Check(record, copies - bucket)
+    copies = request.copies
+    deadline = m.tasks.now + request.timeout
+    _require_cluster_keeps_content(m, key, record.life, request.force, request.root)
+    needs_bucket = BUCKET_NAME in plan(m, key, copies, request.force)
+    copies_on_nodes = copies - 1 if needs_bucket else copies
+    check = Check(record, copies_on_nodes)
     try:
         while True:
             now = m.tasks.now
@@ -56,29 +67,34 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             nodes = m.verification.verified(check)
             holders = [node.name for node in nodes]
             verified = m.placement.on_nodes(record, nodes)
-            if bucket and m.bucket.is_verified(record, now):
+            if needs_bucket and m.bucket.is_verified(record, now):
                 holders.append(BUCKET_NAME)
                 verified.append(Copy(BUCKET, Holder.BUCKET_TRUSTED))
             if are_enough(Purpose.OFFLOAD, verified, target=copies):
                 if KINDS[key.kind].has_games and not m.flags.is_detached(key):
                     # The next file of this name starts a new epoch.
                     yield Pause(m.flags.detach(key, record.sequence), now)
-                    continue
-                _require_lasting(m, key, record.life, request.force, request.root)
+                    continue  # The state may have changed during the pause.
+                _require_cluster_keeps_content(m, key, record.life, request.force, request.root)
                 return sorted(holders)
             if now >= deadline:
                 raise TimedOut(
                     f"{key.text} is published, but only {len(holders)} of {copies} lasting nodes "
                     "verified a copy in time, so the file stays; offload it again to continue"
                 )
-            out = m.verification.advance(check, now) + (m.bucket.verify(record, now) if bucket else [])
-            yield Pause(out, min(deadline, now + _RESEND))
+            out = m.verification.advance(check, now)
+            if needs_bucket:
+                out += m.bucket.verify(record, now)
+            yield Pause(out, min(deadline, now + _RESEND_INTERVAL))
     finally:
         m.verification.end(check)
 
 
-def _require_lasting(
+def _require_cluster_keeps_content(
     m: Machines, key: ArtifactKey, life: Life, force: bool, root: bytes | None = None
 ) -> None:
-    if why := m.guard.original_obstacle(key, not force and m.retention_rules.will_expire(key, life), root):
-        raise OperationFailed(why)
+    """Raise `OperationFailed` if the cluster would not keep the file's content. `force` accepts an expiry."""
+    may_expire = not force and m.retention_rules.will_expire(key, life)
+    obstacle = m.guard.original_obstacle(key, may_expire, root)
+    if obstacle:
+        raise OperationFailed(obstacle)

@@ -1,4 +1,9 @@
-"""`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version."""
+"""`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version.
+
+The user names one version, the target. Other files may have to go back with it: the shards that an index
+names, and with `--save` all files that were saved together with it. Each file's sidecars, such as its
+checksum, are one more artifact, called a bundle, which is published just before the file.
+"""
 
 from itertools import chain
 
@@ -17,43 +22,61 @@ from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import on_records
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import later_saves, rollback_advice, versions
-from ringgossip.protocol.peer.verbs.wait import first_exchange, slot_of
+from ringgossip.protocol.peer.verbs.wait import slot_of, wait_for_catalog
 from ringgossip.protocol.requests.answers import ArrivalRequest, RollbackRequest, RolledBack
 from ringgossip.protocol.requests.tasks import Pause, Task
 
 
 def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[RolledBack]:
-    """Publish the rollback. `arrival` then waits for its content."""
-    slot, sequence, deadline = slot_of(request), request.to, m.tasks.now + request.timeout
-    kind, name = slot.kind, slot.name
-    if not KINDS[kind].has_games:
-        yield from first_exchange(m, slot, deadline)
-    if KINDS[kind].has_games or (KINDS[kind].live and m.choice.listed(slot)):
-        source = "the live database" if KINDS[kind].has_games else "the file that has this name now"
-        origin = ["--origin", slot.origin] if slot.origin else []
-        raise UsageError(
-            f"{kind} cannot be rolled back, because the next snapshot of {source} would undo "
-            f"it: get the file with `{command_for('wait', kind, name, '--version', sequence, *origin)}`"
-        )
-    targets = []
-    for file in _ended_files_in(m, slot) or [slot]:  # Find all before any is published.
-        targets.append((yield from _target(m, file, sequence, deadline)))
-    saves = {}
-    for target in targets if request.save else ():
-        saves[target] = yield from _save_of(m, target, deadline)
-    restored = list(dict.fromkeys(chain(*saves.values())))
-    later = later_saves.later_files(m, restored) if restored else []
-    replaced = m.catalog.latest(kind, name)
-    results = []
+    """Publish the rollback. The driver then runs `wait_for_content`."""
+    slot = slot_of(request)
+    deadline = m.tasks.now + request.timeout
+    if not KINDS[slot.kind].has_games:  # Games are refused whatever the catalog has.
+        yield from wait_for_catalog(m, slot, deadline)
+    _refuse_growing_file(m, slot, request.to)
+
+    # Find all versions before any is published.
+    targets = yield from _find_targets(m, slot, request.to, deadline)
+    saves: dict[Record, list[Record]] = {}
+    if request.save:
+        for target in targets:
+            saves[target] = yield from _find_save(m, target, deadline)
+
+    # The warnings need the state from before the rollback.
+    restored = list(dict.fromkeys(chain.from_iterable(saves.values())))
+    later: list[Record] = []
+    if restored:
+        later = later_saves.later_files(m, restored)
+    replaced = m.catalog.latest(slot.kind, slot.name)
+
+    results: list[RolledBack] = []
+    warnings: list[str] = []
     for target in sorted(targets, key=lambda record: record.size):
-        results.append(
-            (yield from _roll_back_to(m, ticket, target, saves.get(target, []), deadline, request))
-        )
-    warnings = tuple(warning for result in results for warning in result.warnings)
-    warnings += tuple((yield from later_saves.warnings_of(m, restored, later, deadline)))
-    if replaced is not None and replaced.root != results[-1].record.root:
+        result = yield from _roll_back_to(m, ticket, target, saves.get(target, []), deadline, request)
+        results.append(result)
+        warnings += result.warnings
+    largest = results[-1]  # The largest file stands for a folder.
+
+    warnings += yield from later_saves.warnings_of(m, restored, later, deadline)
+    if replaced is not None and replaced.root != largest.record.root:
         warnings += _same_content_warnings(m, replaced)
-    return results[-1]._replace(warnings=warnings)  # The largest file stands for a folder.
+    return largest._replace(warnings=tuple(warnings))
+
+
+def _refuse_growing_file(m: Machines, slot: Slot, sequence: int) -> None:
+    """Raise `UsageError` for games, and for any other growing file that is still listed."""
+    if KINDS[slot.kind].has_games:
+        source = "the live database"
+    elif KINDS[slot.kind].live and m.choice.listed(slot):
+        source = "the file that has this name now"
+    else:
+        return
+    origin_option = ["--origin", slot.origin] if slot.origin else []
+    command = command_for("wait", slot.kind, slot.name, "--version", sequence, *origin_option)
+    raise UsageError(
+        f"{slot.kind} cannot be rolled back, because the next snapshot of {source} would undo "
+        f"it: get the file with `{command}`"
+    )
 
 
 def _same_content_warnings(m: Machines, replaced: Record) -> tuple[str, ...]:
@@ -62,11 +85,13 @@ def _same_content_warnings(m: Machines, replaced: Record) -> tuple[str, ...]:
     The symlink `best.pth` leads to `model.pth`, but has versions of its own, so its readers keep the bad
     model. A name that never had other content, such as `step-200.pth`, has nothing to go back to.
     """
-    names = sorted(
-        other.name
-        for other in m.catalog.with_root(replaced.kind, replaced.root)
-        if other == m.catalog.latest(other.kind, other.name) and other.sequence > other.life.since + 1
-    )
+    names = []
+    for other in m.catalog.with_root(replaced.kind, replaced.root):
+        is_current = other == m.catalog.latest(other.kind, other.name)
+        has_older_version = other.sequence > other.life.since + 1
+        if is_current and has_older_version:
+            names.append(other.name)
+    names.sort()
     if not names:
         return ()
     return (
@@ -79,56 +104,55 @@ def _ended_files_in(m: Machines, slot: Slot) -> list[Slot]:
     if m.choice.records(slot):
         return []
     folder = slot.name.removesuffix("/") + "/"
-    records = m.catalog.with_archived(slot.kind, slot.origin or None)
-    ended = (
-        record
-        for record in records
-        if record.name.startswith(folder) and m.catalog.has_ended_with_history(record)
-    )
-    return list(dict.fromkeys(slot._replace(name=record.name) for record in ended if not is_bundle(record)))
+    files = []
+    for record in m.catalog.with_archived(slot.kind, slot.origin or None):
+        if not record.name.startswith(folder):
+            continue
+        if m.catalog.has_ended_with_history(record) and not is_bundle(record):
+            files.append(slot._replace(name=record.name))
+    return list(dict.fromkeys(files))
 
 
-def _target(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Record]:
+def _find_targets(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[list[Record]]:
+    """Return the version to go back to or, if the name is a deleted folder, that of each of its files."""
+    files = _ended_files_in(m, slot)
+    if not files:
+        files = [slot]
+    targets = []
+    for file in files:
+        target = yield from _find_target(m, file, sequence, deadline)
+        targets.append(target)
+    return targets
+
+
+def _find_target(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Record]:
+    """Return the version with this number; raise an error with advice if it is not available."""
     target = yield from versions.resolve(m, slot, sequence, deadline)
-    if target is None or not _is_available(m, target):
-        why = yield from rollback_advice.why_not_found(m, slot, sequence, deadline)
-        # Of growing files, only those that a mirror has ended can be rolled back at all.
-        is_misuse = KINDS[slot.kind].live and not any(map(m.catalog.has_history, m.choice.records(slot)))
-        error = UsageError if is_misuse else OperationFailed
-        raise error(f"cannot roll {slot.kind} {slot.name} back to version {sequence}: {why}")
-    return target
+    if target is not None and _is_available(m, target):
+        return target
+    why = yield from rollback_advice.why_not_found(m, slot, sequence, deadline)
+    message = f"cannot roll {slot.kind} {slot.name} back to version {sequence}: {why}"
+    # Of growing files, only those that a mirror has ended can be rolled back at all.
+    if KINDS[slot.kind].live and not any(m.catalog.has_history(newest) for newest in m.choice.records(slot)):
+        raise UsageError(message)
+    raise OperationFailed(message)
 
 
 def _roll_back_to(
     m: Machines, ticket: int, target: Record, save: list[Record], deadline: float, request: RollbackRequest
 ) -> Task[RolledBack]:
-    kind = target.kind
-    name = target.name
-    sequence = target.sequence
-    others = yield from _changed_shards(m, target, deadline)
-    changed = (record for record in save if record != target and not _counts(m, record))
-    others = list(dict.fromkeys([*others, *changed]))
-    if _counts(m, target) and not others:
-        return RolledBack(m.catalog.latest(kind, name) or target, unchanged=True)
-    named = target_of(target)
-    listed = [] if named is None else m.choice.listed(Slot(named.kind, "", named.name))
-    if named is not None and not any(record.root.hex().startswith(named.root) for record in listed):
-        state, remedy = "has expired or is withdrawn", "roll that back or `pin` it on its author"
-        if listed:
-            state, remedy = "has other content now", "roll that back"
-        raise OperationFailed(
-            f"cannot roll {kind} {name} back to version {sequence}: it points to {named.name}, which "
-            f"{state}, so no node would deliver it; first {remedy}, or publish a copy under that name, "
-            "such as one from the bucket (`ringgossip help bucket`)"
-        )
-    reader = m.rules.reader(m.me)
-    if reader is not None and not reader.may_read(*target.key):
-        raise OperationFailed(
-            f"cannot roll {kind} {name} back to version {sequence}: {m.name} may not read it, so no node "
-            "would complete the rollback; run it on a node that may"
-        )
+    """Republish `target`, with those of its shards and of the files in `save` that have changed since."""
+    changed_shards = yield from _find_changed_shards(m, target, deadline)
+    changed_in_save = [record for record in save if record != target and not _is_current_content(m, record)]
+    others = list(dict.fromkeys(changed_shards + changed_in_save))
+    if _is_current_content(m, target) and not others:
+        current = m.catalog.latest(target.kind, target.name) or target
+        return RolledBack(current, unchanged=True)
+    _refuse_dangling_pointer(m, target)
+    _require_read_permission(m, target)
     for record in (target, *others):
         yield from _fetch_if_only_in_bucket(m, record, deadline)
+
     # Readers place the files of a save in the order of their times, so `latest` has to be signed last again.
     files = sorted((target, *others), key=writing_order)
     partners = pack_save([SavedFile.of(record) for record in files])
@@ -136,7 +160,7 @@ def _roll_back_to(
     answers = {}
     for file in files:
         warnings += yield from _roll_back_sidecars(m, ticket, file, deadline)
-        replaced = m.catalog.latest(kind, file.name) or file
+        replaced = m.catalog.latest(target.kind, file.name) or file
         answers[file] = yield from _publish(
             m, ticket, file, replaced, deadline, partners[file.name], overrides_file=request.overrides_file
         )
@@ -144,11 +168,42 @@ def _roll_back_to(
     return RolledBack(answer.record, answer.unchanged, warnings)
 
 
-def arrival(m: Machines, request: ArrivalRequest) -> Task[tuple[str, ...]]:
+def _refuse_dangling_pointer(m: Machines, target: Record) -> None:
+    """Raise `OperationFailed` if the version is a pointer to content that is no longer listed."""
+    pointee = target_of(target)
+    if pointee is None:
+        return
+    listed = m.choice.listed(Slot(pointee.kind, "", pointee.name))
+    if any(record.root.hex().startswith(pointee.root) for record in listed):
+        return
+    if listed:
+        state = "has other content now"
+        remedy = "roll that back"
+    else:
+        state = "has expired or is withdrawn"
+        remedy = "roll that back or `pin` it on its author"
+    raise OperationFailed(
+        f"cannot roll {target.kind} {target.name} back to version {target.sequence}: "
+        f"it points to {pointee.name}, which {state}, so no node would deliver it; first {remedy}, "
+        "or publish a copy under that name, such as one from the bucket (`ringgossip help bucket`)"
+    )
+
+
+def _require_read_permission(m: Machines, target: Record) -> None:
+    reader = m.rules.reader(m.me)
+    if reader is not None and not reader.may_read(*target.key):
+        raise OperationFailed(
+            f"cannot roll {target.kind} {target.name} back to version {target.sequence}: "
+            f"{m.name} may not read it, so no node would complete the rollback; run it on a node that may"
+        )
+
+
+def wait_for_content(m: Machines, request: ArrivalRequest) -> Task[tuple[str, ...]]:
     """Wait until a rollback is complete here, or anywhere if this node refuses it; return warnings."""
-    record, deadline = request.record, m.tasks.now + request.timeout
+    record = request.record
+    deadline = m.tasks.now + request.timeout
     while m.catalog.get(record.key) == record:
-        if versions.is_shown(m, record) or record in m.versions.held(record.key):
+        if versions.is_on_shared_disk(m, record) or record in m.versions.held(record.key):
             break
         if m.placement.current(record) != record:
             raise OperationFailed(
@@ -164,29 +219,25 @@ def arrival(m: Machines, request: ArrivalRequest) -> Task[tuple[str, ...]]:
     return ()
 
 
-def _is_same(version: Record, other: Record) -> bool:
-    return version.root == other.root and save_of(version) == save_of(other)
-
-
-def _changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Record]]:
-    """Return the versions of the shards that an index names, except those that count already."""
+def _find_changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Record]]:
+    """Return the versions of the shards that an index names, except those that are current already."""
     save = save_of(index)
     if save is None:
         _require_shards_rolled_back(m, index)
         return []
-    found = {}
+    candidates: dict[str, list[Record]] = {}
     for name in shard_names(index.name, save.shards):
-        found[name] = yield from versions.find_near(m, Slot(index.kind, "", name), index, deadline)
-    shards = shards_of(index, found.__getitem__)
+        candidates[name] = yield from versions.find_near(m, Slot(index.kind, "", name), index, deadline)
+    shards = shards_of(index, lambda shard_name: candidates[shard_name])
     if not shards:
         raise OperationFailed(
             f"cannot roll back to {index.key.text}@{index.sequence}: no living member holds one of its "
             "shards; see `ringgossip versions`"
         )
-    return [shard for shard in shards if not _counts(m, shard)]
+    return [shard for shard in shards if not _is_current_content(m, shard)]
 
 
-def _save_of(m: Machines, target: Record, deadline: float) -> Task[list[Record]]:
+def _find_save(m: Machines, target: Record, deadline: float) -> Task[list[Record]]:
     """Return all versions of the save that `target` is part of."""
     known: dict[str, list[Record]] = {}
     while True:  # Each file names only a few others, so the members are queried as they turn up.
@@ -208,26 +259,34 @@ def _save_of(m: Machines, target: Record, deadline: float) -> Task[list[Record]]
 def _require_shards_rolled_back(m: Machines, index: Record) -> None:
     """Refuse an index that names no save, like those of 0.5.0, if the user would get the current weights."""
     current = m.catalog.latest(index.kind, index.name)
-    save = None if current is None else save_of(current)
+    if current is None:
+        return
+    save = save_of(current)
     if save is None:
         return
     names = shard_names(index.name, save.shards)
-    shards = filter(None, (m.catalog.latest(index.kind, name) for name in names))
-    if not any(map(is_rollback, shards)):
-        raise OperationFailed(
-            f"cannot roll back to {index.key.text}@{index.sequence}: that version does not say which shards "
-            f"belong to it; roll back each shard first, beginning with {names[0]}"
-        )
+    for name in names:
+        shard = m.catalog.latest(index.kind, name)
+        if shard is not None and is_rollback(shard):
+            return  # The user has begun to follow the advice below.
+    raise OperationFailed(
+        f"cannot roll back to {index.key.text}@{index.sequence}: that version does not say which shards "
+        f"belong to it; roll back each shard first, beginning with {names[0]}"
+    )
 
 
-def _counts(m: Machines, record: Record) -> bool:
-    """Return whether the version that counts has this content, and can be obtained."""
-    counting = m.catalog.latest(record.kind, record.name)
-    return counting is not None and _is_same(counting, record) and _is_available(m, counting)
+def _is_current_content(m: Machines, record: Record) -> bool:
+    """Return whether the name's current version has this content, and can be obtained."""
+    current = m.catalog.latest(record.kind, record.name)
+    if current is None:
+        return False
+    is_same = current.root == record.root and save_of(current) == save_of(record)
+    return is_same and _is_available(m, current)
 
 
 def _is_available(m: Machines, record: Record) -> bool:
-    return any(version == record for version, _ in m.older_versions.available(record.key, across_ends=True))
+    available = m.older_versions.available(record.key, across_ends=True)
+    return any(version == record for version, _holders in available)
 
 
 def _publish(
@@ -240,6 +299,7 @@ def _publish(
     *,
     overrides_file: bool = True,
 ) -> Task[Published]:
+    """Publish the content of `target` in place of `current`, and wait until the record is on disk."""
     # The negative ticket routes the answer to this task.
     out = on_records.roll_back(
         m, -ticket, target, current, m.tasks.now, partners, overrides_file=overrides_file
@@ -254,33 +314,41 @@ def _publish(
 
 def _fetch_if_only_in_bucket(m: Machines, record: Record, deadline: float) -> Task[None]:
     """Download a version that no member holds: a rollback takes its content from a member's copy."""
-    what = f"cannot roll back to {record.key.text}@{record.sequence}"
-    while (record, [BUCKET]) in m.older_versions.available(record.key):
+    failure = f"cannot roll back to {record.key.text}@{record.sequence}"
+    while _is_only_in_bucket(m, record):
         refusal, out = versions.fetch(m, record)
-        is_over = bool(refusal) or m.tasks.now >= deadline
-        yield Pause(out, m.tasks.now if is_over else min(deadline, m.tasks.now + versions.RENEW))
-        if is_over:
+        if refusal or m.tasks.now >= deadline:
+            yield Pause(out, m.tasks.now)
             why = refusal or "it was not downloaded in time; try again"
-            raise OperationFailed(f"{what}, which only the bucket has: {why}")
+            raise OperationFailed(f"{failure}, which only the bucket has: {why}")
+        yield Pause(out, min(deadline, m.tasks.now + versions.RENEW_INTERVAL))
     if not _is_available(m, record):
-        raise OperationFailed(f"{what}: no copy is intact")
+        raise OperationFailed(f"{failure}: no copy is intact")
+
+
+def _is_only_in_bucket(m: Machines, record: Record) -> bool:
+    available = m.older_versions.available(record.key)
+    return any(version == record and holders == [BUCKET] for version, holders in available)
 
 
 def _roll_back_sidecars(m: Machines, ticket: int, target: Record, deadline: float) -> Task[tuple[str, ...]]:
     """Republish the sidecars of a version, if any are left; return warnings."""
     slot = Slot(*bundle_key(target.key))
     current = m.catalog.latest(slot.kind, slot.name)
-    if current is None and not any(map(m.catalog.hides_older, m.catalog.named(slot.kind, slot.name))):
-        return ()
-    found = yield from versions.find_near(m, slot, target, deadline)
-    bundle = next((record for record in found if belongs_to(record, target)), None)
+    if current is None:
+        ended_bundles = m.catalog.named(slot.kind, slot.name)
+        if not any(m.catalog.hides_older(record) for record in ended_bundles):
+            return ()  # Only sidecars that were rotated out or renamed are brought back.
+    candidates = yield from versions.find_near(m, slot, target, deadline)
+    bundle = next((record for record in candidates if belongs_to(record, target)), None)
     if bundle is None:
         return (f"version {target.sequence} has no sidecars, or no living member holds them",)
     try:
         yield from _fetch_if_only_in_bucket(m, bundle, deadline)
-        for suffix in CHECKSUMS if has_listed_sidecars(bundle) else ():
-            checksum = slot._replace(name=target.name + suffix)
-            yield from _roll_back_checksum(m, ticket, checksum, bundle, deadline)
+        if has_listed_sidecars(bundle):
+            for suffix in CHECKSUMS:
+                checksum_slot = slot._replace(name=target.name + suffix)
+                yield from _roll_back_checksum(m, ticket, checksum_slot, bundle, deadline)
         yield from _publish(m, ticket, bundle, current or bundle, deadline)
     except TimedOut:
         raise
@@ -294,10 +362,10 @@ def _roll_back_checksum(m: Machines, ticket: int, slot: Slot, bundle: Record, de
     current = m.catalog.latest(slot.kind, slot.name)
     if current is None:
         return
-    found = yield from versions.find_near(m, slot, bundle, deadline)
+    candidates = yield from versions.find_near(m, slot, bundle, deadline)
     # A bundle has the time of its newest sidecar.
-    earlier = (record for record in found if record.life.modified_ns <= bundle.life.modified_ns)
+    earlier = (record for record in candidates if record.life.modified_ns <= bundle.life.modified_ns)
     checksum = max(earlier, key=lambda record: record.life.modified_ns, default=None)
-    if checksum is not None and not _counts(m, checksum):
+    if checksum is not None and not _is_current_content(m, checksum):
         yield from _fetch_if_only_in_bucket(m, checksum, deadline)
         yield from _publish(m, ticket, checksum, current, deadline)

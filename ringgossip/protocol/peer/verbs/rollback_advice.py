@@ -4,7 +4,10 @@ Users copy names and numbers from `artifacts`, which shows a name with its kind 
 as one folder or as single files, and for a deleted name the number of its end.
 """
 
+from collections.abc import Sequence
+
 from ringgossip._base.text import command_for, rollback_command
+from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Slot
@@ -16,41 +19,61 @@ from ringgossip.protocol.requests.tasks import Task
 def why_not_found(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[str]:
     """Return the cause, with a command that works if there is one."""
     cause = versions.why_unavailable(m, slot, sequence)
-    newest = m.choice.records(slot)
-    if not newest:
-        return _other_name(m, slot, sequence) or cause
-    if not any(map(m.catalog.has_history, newest)):
+    newest_records = m.choice.records(slot)  # one for each author
+    if not newest_records:
+        return _advice_on_name(m, slot, sequence) or cause
+    if not any(m.catalog.has_history(record) for record in newest_records):
         return f"{cause}, which ends its history; if you still have the file, publish it again"
+    return (yield from _why_not_in_history(m, slot, sequence, newest_records, deadline))
+
+
+def _why_not_in_history(
+    m: Machines, slot: Slot, sequence: int, newest_records: Sequence[Record], deadline: float
+) -> Task[str]:
+    """Return why a name's history lacks this version, with the command for the last one before it."""
     announced = m.choice.obtainable(slot, across_ends=True)
     ended = yield from versions.ended_versions(m, slot, deadline)
-    known = versions.merged(slot.kind, announced, ended)
     cause = versions.why_unavailable(m, slot, sequence, ended)
-    if any(record.withdrawn and record.sequence == sequence for record in newest):
+    if any(record.withdrawn and record.sequence == sequence for record in newest_records):
         cause = "that number is the end of the name, and has no content"
-    before = next((version for version in known if version.sequence < sequence), None)
-    if before is None or all(record.sequence < sequence for record in newest):
+    is_unpublished = all(record.sequence < sequence for record in newest_records)
+    if is_unpublished:
         return cause
-    return f"{cause}; for the last one before it, run `{rollback_command(*before.key, before.sequence)}`"
+    for version in versions.merge_listings(slot.kind, announced, ended):  # the latest first
+        if version.sequence < sequence:
+            command = rollback_command(*version.key, version.sequence)
+            return f"{cause}; for the last one before it, run `{command}`"
+    return cause
 
 
-def _other_name(m: Machines, slot: Slot, sequence: int) -> str:
+def _advice_on_name(m: Machines, slot: Slot, sequence: int) -> str:
     """Return under which name the cluster has what the user means; empty if it has nothing of the sort."""
-    kind, name = slot.kind, slot.name
-    origin, _, rest = name.removeprefix(f"{kind}/").partition("/")
-    if rest and m.choice.records(Slot(kind, origin, rest)):
-        return (
-            f"give the name without its kind and author: `{rollback_command(kind, origin, rest, sequence)}`"
-        )
+    kind = slot.kind
+    name = slot.name
+
+    # The user typed `models/trainer/best.pth` for `best.pth`.
+    origin, _, bare_name = name.removeprefix(f"{kind}/").partition("/")
+    if bare_name and m.choice.records(Slot(kind, origin, bare_name)):
+        command = rollback_command(kind, origin, bare_name, sequence)
+        return f"give the name without its kind and author: `{command}`"
+
+    # The user named the wrong author.
     if m.choice.records(slot._replace(origin="")):
         command = command_for("versions", kind, name)
         return f"{slot.origin} has not published it; `{command}` names its authors"
-    for folder in (name[: at + 1] for at, character in enumerate(name) if character == "/"):
+
+    # The user named a file in a folder that was published as a whole.
+    for folder in _enclosing_folders(name):
         if m.choice.records(slot._replace(name=folder)):
             command = rollback_command(kind, slot.origin, folder, sequence)
             return f"only the whole folder {folder} has versions: `{command}`"
-    below = name.removesuffix("/") + "/"
+
+    # The user named a folder whose files were published singly.
+    prefix = name.removesuffix("/") + "/"
     files = [
-        record for record in m.catalog.listed(kind) if record.name.startswith(below) and not is_bundle(record)
+        record
+        for record in m.catalog.listed(kind)
+        if record.name.startswith(prefix) and not is_bundle(record)
     ]
     if files:
         largest = max(files, key=lambda record: record.size).name
@@ -58,5 +81,14 @@ def _other_name(m: Machines, slot: Slot, sequence: int) -> str:
             f"each file of that folder has its own versions: choose one from "
             f"`{command_for('versions', kind, largest)}`, and roll that file back with --save"
         )
+
+    # The user named the wrong kind.
     kinds = [other for other in KINDS if other in m.catalog.kinds and m.catalog.named(other, name)]
-    return f"it is of the kind {kinds[0]}" if kinds else ""
+    if kinds:
+        return f"it is of the kind {kinds[0]}"
+    return ""
+
+
+def _enclosing_folders(name: str) -> list[str]:
+    """Return `a/` and `a/b/` for `a/b/c`."""
+    return [name[: index + 1] for index, character in enumerate(name) if character == "/"]

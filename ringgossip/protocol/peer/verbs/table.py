@@ -9,13 +9,20 @@ from ringgossip.protocol.peer.verbs import gc, offload, rollback, versions, wait
 from ringgossip.protocol.requests import answers
 from ringgossip.protocol.requests.tasks import Task
 
+
+def _wait(m: Machines, ticket: int, request: answers.WaitRequest) -> Task[answers.Arrived]:
+    if request.version:
+        return versions.wait_for_version(m, ticket, request)
+    return wait.wait_for_newest(m, ticket, request)
+
+
 # Each takes (machines, ticket, request).
 TASKS: Final[dict[type, Callable[[Machines, int, Any], Task[Any]]]] = {
-    answers.WaitRequest: lambda m, ticket, x: (versions.wait if x.version else wait.wait)(m, ticket, x),
-    answers.VersionsRequest: lambda m, _, x: versions.find(m, wait.slot_of(x), NEVER),
-    answers.HistoryRequest: lambda m, _, x: versions.list_history(m, x),
+    answers.WaitRequest: _wait,
+    answers.VersionsRequest: lambda m, _, request: versions.find(m, wait.slot_of(request), NEVER),
+    answers.HistoryRequest: lambda m, _, request: versions.list_history(m, request),
     answers.RollbackRequest: rollback.roll_back,
-    answers.ArrivalRequest: lambda m, _, x: rollback.arrival(m, x),
-    answers.GcRequest: lambda m, _, x: gc.collect(m, x),
-    answers.OffloadRequest: lambda m, _, x: offload.offload(m, x),
+    answers.ArrivalRequest: lambda m, _, request: rollback.wait_for_content(m, request),
+    answers.GcRequest: lambda m, _, request: gc.collect(m, request),
+    answers.OffloadRequest: lambda m, _, request: offload.offload(m, request),
 }

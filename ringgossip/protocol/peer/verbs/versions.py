@@ -1,4 +1,9 @@
-"""`versions` and `wait --version`. `replicas/holdings/older_version_lookup.py` finds and downloads older versions."""
+"""`versions` and `wait --version`: list the versions of a name, and wait for one of them.
+
+Versions are found in two ways. Holders announce those in their inventory, and
+`replicas/holdings/older_version_lookup.py` fetches their records and content. Those in a member's trash are
+not announced, so `replicas/history/trash_queries.py` has to survey the members for them.
+"""
 
 from collections.abc import Iterable
 from heapq import merge
@@ -12,7 +17,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.peer.verbs.wait import ask, first_exchange, is_intact, slot_of
+from ringgossip.protocol.peer.verbs.wait import is_intact, request_download, slot_of, wait_for_catalog
 from ringgossip.protocol.policy.eligibility import CODES
 from ringgossip.protocol.replicas.history.trash_queries import Survey
 from ringgossip.protocol.requests.answers import Arrived, HistoryRequest, KeptVersion, WaitRequest
@@ -20,8 +25,8 @@ from ringgossip.protocol.requests.tasks import Pause, Task
 from ringgossip.wire.messages import HistoryWanted
 
 QUERY_TIMEOUT: Final = 5.0  # seconds that a listing waits for records from other peers
-RENEW: Final = 1.0  # seconds between the renewals of a fetch, which lapses without them
-_MAX_ORIGIN: Final = 64
+RENEW_INTERVAL: Final = 1.0  # seconds between the renewals of a fetch, which lapses without them
+_MAX_ORIGIN_LENGTH: Final = 64
 _MAX_NAMED: Final = 10  # Most version numbers that an error message lists.
 
 
@@ -33,10 +38,13 @@ def find(
     With `sequence`, wait only for the records with that version number. With `across_ends`, include those
     from before a mirror ended the name, which only a user may bring back.
     """
-    yield from first_exchange(m, slot, deadline)
+    yield from wait_for_catalog(m, slot, deadline)
     deadline = min(deadline, m.tasks.now + QUERY_TIMEOUT)
     keys = [record.key for record in m.choice.records(slot)]
-    if out := [effect for key in keys for effect in m.older_versions.request(key, m.tasks.now)]:
+    out: Out = []
+    for key in keys:
+        out += m.older_versions.request(key, m.tasks.now)
+    if out:
         yield Pause(out, m.tasks.now)
     while any(m.older_versions.is_pending(key, sequence) for key in keys) and m.tasks.now < deadline:
         yield Pause([], deadline)
@@ -45,23 +53,27 @@ def find(
 
 def find_near(m: Machines, slot: Slot, target: Record, deadline: float) -> Task[list[Record]]:
     """Return a name's available versions, after recalling those from the time of `target` from the trash."""
-    query = _query(slot, near=max(1, target.life.published_at))
-    yield from _recall(m, slot, query, deadline)
-    found = yield from find(m, slot, deadline, across_ends=True)
-    return [record for record, _ in found]
+    query = _trash_query(slot, near=max(1, target.life.published_at))  # 0 would mean that no time is given.
+    yield from _recall_from_trash(m, slot, query, deadline)
+    available = yield from find(m, slot, deadline, across_ends=True)
+    return [record for record, _holders in available]
 
 
-def _query(slot: Slot, sequence: int = 0, *, near: int = 0) -> HistoryWanted:
-    origin = slot.origin[:_MAX_ORIGIN]  # No node has such a name, and members would reject the message.
+def _trash_query(slot: Slot, sequence: int = 0, *, near: int = 0) -> HistoryWanted:
+    origin = slot.origin[:_MAX_ORIGIN_LENGTH]  # No node has a longer name, and the message limits it.
     return HistoryWanted(0, slot.kind, origin, slot.name.encode(), sequence, near)
 
 
-def _recall(m: Machines, slot: Slot, query: HistoryWanted, deadline: float) -> Task[None]:
-    if any(m.catalog.history_terms(newest).life.history_from for newest in m.choice.records(slot)):
-        yield from _survey(m, query, deadline)
+def _recall_from_trash(m: Machines, slot: Slot, query: HistoryWanted, deadline: float) -> Task[None]:
+    """Have the members put the versions that match `query` back into their inventories."""
+    terms = (m.catalog.history_terms(newest) for newest in m.choice.records(slot))
+    keeps_history = any(record.life.history_from for record in terms)
+    if keeps_history:
+        yield from _survey_trash(m, query, deadline)
 
 
-def _survey(m: Machines, query: HistoryWanted, deadline: float) -> Task[Survey]:
+def _survey_trash(m: Machines, query: HistoryWanted, deadline: float) -> Task[Survey]:
+    """Send the members a query about their trash, and return the answers that arrive in time."""
     deadline = min(deadline, m.tasks.now + QUERY_TIMEOUT)
     survey, out = m.recall.begin(query, m.tasks.now)
     try:
@@ -76,27 +88,28 @@ def _survey(m: Machines, query: HistoryWanted, deadline: float) -> Task[Survey]:
 def list_history(m: Machines, request: HistoryRequest) -> Task[list[KeptVersion]]:
     """Return all versions of a name, or without a name all that can be brought back; the latest first."""
     slot = Slot(request.kind, request.origin or "", request.name)
-    yield from first_exchange(m, slot, NEVER)
-    announced = (yield from find(m, slot, NEVER, across_ends=True)) if slot.name else []
-    ended = yield from ended_versions(m, slot, NEVER)
+    yield from wait_for_catalog(m, slot, NEVER)
     if slot.name:
-        return merged(slot.kind, announced, ended)
+        announced = yield from find(m, slot, NEVER, across_ends=True)
+        ended = yield from ended_versions(m, slot, NEVER)
+        return merge_listings(slot.kind, announced, ended)
+    ended = yield from ended_versions(m, slot, NEVER)
     files = (version for version in ended if not version.key.name.endswith(BUNDLE_SUFFIX))
     return sorted(files, key=lambda version: (-version.ended_at, version.key.name, -version.sequence))
 
 
 def ended_versions(m: Machines, slot: Slot, deadline: float) -> Task[list[KeptVersion]]:
     """Return what the members' histories have of a name or, if that is empty, of a kind."""
-    survey = yield from _survey(m, _query(slot), deadline)
-    found = []
-    for row, peers in survey.rows.values():
+    survey = yield from _survey_trash(m, _trash_query(slot), deadline)
+    ended = []
+    for row, holders in survey.rows.values():
         key = ArtifactKey(slot.kind, row.origin, row.name)
         if row.sequence in m.older_versions.sequences(key):
-            found.append(KeptVersion(key, row.sequence, row.size, row.published_at, row.ended_at, [*peers]))
-    return found
+            ended.append(KeptVersion(key, row.sequence, row.size, row.published_at, row.ended_at, [*holders]))
+    return ended
 
 
-def merged(
+def merge_listings(
     kind: str, announced: list[tuple[Record, list[PeerId]]], ended: list[KeptVersion]
 ) -> list[KeptVersion]:
     """Join the results of `find` and `ended_versions` for one name, the latest first.
@@ -105,53 +118,68 @@ def merged(
     no record, so their number places them: it runs on across authors, except for a growing file.
     """
 
-    def recency(version: KeptVersion) -> tuple[int, int, int]:
-        return 0 if KINDS[kind].live else version.sequence, version.published_at, version.sequence
+    def recency(version: KeptVersion) -> tuple[int, int]:
+        if KINDS[kind].live:
+            return version.published_at, version.sequence
+        return version.sequence, version.published_at
 
-    rows = {(version.key, version.sequence): version for version in ended}
-    known = []
+    unannounced = {(version.key, version.sequence): version for version in ended}
+    announced_rows = []
     for record, holders in announced:
-        version = KeptVersion(record.key, record.sequence, record.size, record.life.published_at, 0, holders)
-        version = rows.pop((record.key, record.sequence), version)
-        known.append(version._replace(holders=list(dict.fromkeys([*holders, *version.holders]))))
-    return list(merge(known, sorted(rows.values(), key=recency, reverse=True), key=recency, reverse=True))
+        row = unannounced.pop((record.key, record.sequence), None)
+        if row is None:
+            published_at = record.life.published_at
+            row = KeptVersion(record.key, record.sequence, record.size, published_at, ended_at=0, holders=[])
+        all_holders = list(dict.fromkeys(holders + row.holders))
+        announced_rows.append(row._replace(holders=all_holders))
+    unannounced_rows = sorted(unannounced.values(), key=recency, reverse=True)
+    return list(merge(announced_rows, unannounced_rows, key=recency, reverse=True))
 
 
 def resolve(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Record | None]:
     """Return the version with this number; raise `UsageError` if several authors have one."""
-    found = yield from find(m, slot, deadline, sequence, across_ends=True)
-    known = {record.key for record, _ in found if record.sequence == sequence}
-    if any(newest.sequence >= sequence and newest.key not in known for newest in m.choice.records(slot)):
-        yield from _recall(m, slot, _query(slot, sequence), deadline)
-        found = yield from find(m, slot, deadline, sequence, across_ends=True)
+    matches = yield from _find_numbered(m, slot, sequence, deadline)
+    may_be_in_trash = any(
+        newest.sequence >= sequence and newest.key not in matches for newest in m.choice.records(slot)
+    )
+    if may_be_in_trash:
+        yield from _recall_from_trash(m, slot, _trash_query(slot, sequence), deadline)
+        matches = yield from _find_numbered(m, slot, sequence, deadline)
     # Also consider each author's newest listed version, even if we know of no node that holds it yet.
-    newest = [record for record in m.choice.records(slot) if not m.catalog.unlisted(record)]
-    matches = {
-        record.key: record
-        for record in (*(record for record, _ in found), *newest)
-        if record.sequence == sequence
-    }
+    for newest in m.choice.records(slot):
+        if not m.catalog.unlisted(newest) and newest.sequence == sequence:
+            matches[newest.key] = newest
     # An author may have had both a file `best` and a folder `best/`. The slash chooses the folder.
-    matches = {key: record for key, record in matches.items() if key.name == slot.name} or matches
+    exact_matches = {key: record for key, record in matches.items() if key.name == slot.name}
+    if exact_matches:
+        matches = exact_matches
     if len(matches) > 1:
         origins = " and ".join(sorted(key.origin for key in matches))
         raise UsageError(f"{origins} each have a version {sequence} of {slot.name}: choose one with --origin")
     return next(iter(matches.values()), None)
 
 
+def _find_numbered(
+    m: Machines, slot: Slot, sequence: int, deadline: float
+) -> Task[dict[ArtifactKey, Record]]:
+    """Return each author's available version with this number."""
+    available = yield from find(m, slot, deadline, sequence, across_ends=True)
+    return {record.key: record for record, _holders in available if record.sequence == sequence}
+
+
 def why_unavailable(m: Machines, slot: Slot, sequence: int, ended: Iterable[KeptVersion] = ()) -> str:
     """Return why no living member can provide a version. `ended` is a result of `ended_versions`."""
-    newest = m.choice.records(slot)
-    if not newest:
-        return f"{slot.origin} has not published it" if slot.origin else "no node has published it"
-    if not any(map(m.catalog.has_history, newest)):
-        return f"it is {m.catalog.unlisted(newest[0])}"
-    announced = {record.sequence for record, _ in m.choice.obtainable(slot)}
-    numbers = sorted(announced.union(version.sequence for version in ended if version.sequence != sequence))
-    listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))
-    # Holders do not announce their history, so an empty list does not mean that there is no version.
-    others = f" (available: {listing})" if listing else ""
-    if all(record.sequence < sequence for record in newest):
+    newest_records = m.choice.records(slot)  # one for each author
+    if not newest_records:
+        if slot.origin:
+            return f"{slot.origin} has not published it"
+        return "no node has published it"
+    if not any(m.catalog.has_history(record) for record in newest_records):
+        return f"it is {m.catalog.unlisted(newest_records[0])}"
+    available = {record.sequence for record, _holders in m.choice.obtainable(slot)}
+    available.update(version.sequence for version in ended if version.sequence != sequence)
+    others = _available_text(sorted(available))
+    if all(record.sequence < sequence for record in newest_records):
         return f"it is not published yet{others}; `ringgossip versions` lists the history"
     return (
         f"no living member is known to hold it{others}; "
@@ -159,30 +187,53 @@ def why_unavailable(m: Machines, slot: Slot, sequence: int, ended: Iterable[Kept
     )
 
 
+def _available_text(sequences: list[int]) -> str:
+    """Return the remark in an error message that lists the last of these version numbers."""
+    if not sequences:
+        return ""  # Holders do not announce their history, so there may be versions all the same.
+    listing = ", ".join(str(sequence) for sequence in sequences[-_MAX_NAMED:])
+    if len(sequences) > _MAX_NAMED:
+        listing = f"..., {listing}"
+    return f" (available: {listing})"
+
+
 def fetch(m: Machines, record: Record) -> tuple[str, Out]:
     """Request a version's download; return why this node refuses to receive it, if it does, and effects."""
     newest = m.catalog.get(record.key)
     assert newest is not None
-    code, out = m.fetching.refusal(m.me, record if newest.withdrawn else newest), Out()
+    code = m.fetching.refusal(m.me, record if newest.withdrawn else newest)
     # If another trainer ended it, it is still the newest.
     has_ended = m.catalog.has_ended_with_history(newest)
-    is_refused = code not in ("", "storage_group") and not (has_ended and code == "expired")
+    refusal = _refusal_text(m, code, has_ended_with_history=has_ended)
+    out: Out = []
     if record == newest and not has_ended:
-        out = ask(m, record)
-    elif not is_refused or record in m.versions.held(record.key):
-        out = m.fetching.claim(record) + m.older_versions.fetch(record, m.tasks.now)
-    return f"{m.name}: {CODES.get(code, code)}" if is_refused else "", out
+        out += request_download(m, record)
+    elif not refusal or record in m.versions.held(record.key):
+        out += m.fetching.claim(record)
+        out += m.older_versions.fetch(record, m.tasks.now)
+    return refusal, out
 
 
-def is_shown(m: Machines, record: Record) -> bool:
+def _refusal_text(m: Machines, code: str, *, has_ended_with_history: bool) -> str:
+    """Return a refusal code as text for the user; empty if it does not stop the fetch of a given version."""
+    if code in ("", "storage_group"):
+        return ""
+    if code == "expired" and has_ended_with_history:
+        return ""  # A user may bring back what a mirror has ended.
+    return f"{m.name}: {CODES.get(code, code)}"
+
+
+def is_on_shared_disk(m: Machines, record: Record) -> bool:
     """Return whether another node has put this very version on our shared disk."""
-    shown = m.shared_storage.shared_copy(record.key)
-    return shown is not None and shown.record == record
+    shared_copy = m.shared_storage.shared_copy(record.key)
+    return shared_copy is not None and shared_copy.record == record
 
 
-def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
+def wait_for_version(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
     """Return exactly the requested version once a verified copy is here."""
-    slot, sequence, deadline = slot_of(request), request.version or 0, m.tasks.now + request.timeout
+    slot = slot_of(request)
+    sequence = request.version or 0
+    deadline = m.tasks.now + request.timeout
     while True:
         record = yield from resolve(m, slot, sequence, deadline)
         if record is not None:
@@ -190,22 +241,21 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
             refusal, out = fetch(m, record)
             if out:
                 yield Pause(out, m.tasks.now)
-            if is_shown(m, record):
+            if is_on_shared_disk(m, record):
                 return Arrived(record)
-            is_here = record in m.versions.held(record.key)
-            is_here = is_here and (yield from is_intact(m, ticket, record, deadline))
-            if is_here and record in m.versions.held(record.key):
-                return Arrived(record)
+            if record in m.versions.held(record.key):
+                is_usable = yield from is_intact(m, ticket, record, deadline)
+                # The copy may have been removed during the check.
+                if is_usable and record in m.versions.held(record.key):
+                    return Arrived(record)
         now = m.tasks.now
         if now >= deadline:
             if record is None:
                 why = why_unavailable(m, slot, sequence)
+            elif refusal:
+                why = refusal
             else:
-                why = (
-                    refusal
-                    or m.transfer.progress.progress_of(record.key, now)
-                    or "its download has not begun"
-                )
+                why = m.transfer.progress.progress_of(record.key, now) or "its download has not begun"
             what = f"version {sequence} of {slot.kind} {slot.name}"
             raise TimedOut(f"{what} is not here after {request.timeout:g} s: {why}")
-        yield Pause([], min(deadline, now + RENEW))
+        yield Pause([], min(deadline, now + RENEW_INTERVAL))

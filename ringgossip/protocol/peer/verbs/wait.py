@@ -24,7 +24,7 @@ from ringgossip.protocol.routine.batches import FOLLOW_SECONDS
 # For up to this many seconds after startup, a request first waits for a comparison of catalogs.
 FIRST_EXCHANGE: Final = 10.0
 # Other members' roots arrive within this time after the first, which may be from another newcomer.
-_OTHER_ROOTS: Final = 0.1
+_OTHER_ROOTS_DELAY: Final = 0.1
 
 
 def slot_of(request: WaitRequest | VersionsRequest | RollbackRequest) -> Slot:
@@ -32,37 +32,55 @@ def slot_of(request: WaitRequest | VersionsRequest | RollbackRequest) -> Slot:
     return Slot(request.kind, request.origin or "", request.name)
 
 
-def first_exchange(m: Machines, slot: Slot, deadline: float) -> Task[None]:
-    """After startup, wait until the bucket and a member have had their say about a name."""
-    tasks, end = m.tasks, min(deadline, m.started_at + FIRST_EXCHANGE)
-    if out := m.bucket.awaited(slot.kind, slot.name, tasks.now):
-        yield Pause(out, tasks.now)
-    while m.bucket.is_reading(slot.kind, slot.name, tasks.now) and tasks.now < deadline:
+def wait_for_catalog(m: Machines, slot: Slot, deadline: float) -> Task[None]:
+    """After startup, wait until we know what the bucket and the members have of a name."""
+    yield from _wait_for_bucket(m, slot, deadline)
+    yield from _wait_for_comparison(m, slot, min(deadline, m.started_at + FIRST_EXCHANGE))
+
+
+def _wait_for_bucket(m: Machines, slot: Slot, deadline: float) -> Task[None]:
+    """Wait until the first read of the bucket has covered a name."""
+    out = m.bucket.awaited(slot.kind, slot.name, m.tasks.now)
+    if out:
+        yield Pause(out, m.tasks.now)
+    while m.bucket.is_reading(slot.kind, slot.name, m.tasks.now) and m.tasks.now < deadline:
         yield Pause([], deadline)
-    settled_at = end
-    while not m.was_caught_up and m.membership.seeds() and tasks.now < end:
+
+
+def _wait_for_comparison(m: Machines, slot: Slot, deadline: float) -> Task[None]:
+    """Wait until anti-entropy has stayed settled for a moment. A node without seeds does not wait."""
+    caught_up_at = deadline
+    while not m.was_caught_up and m.membership.seeds() and m.tasks.now < deadline:
         if slot.kind == FIRST_KIND and m.admission.has_models():
             return  # The comparisons go on for as long as ended records arrive.
-        settled_at = min(settled_at, tasks.now + _OTHER_ROOTS) if m.anti_entropy.is_settled() else end
-        if tasks.now >= settled_at:
+        if m.anti_entropy.is_settled():
+            caught_up_at = min(caught_up_at, m.tasks.now + _OTHER_ROOTS_DELAY)
+        else:
+            caught_up_at = deadline
+        if m.tasks.now >= caught_up_at:
             m.was_caught_up = True
         else:
-            yield Pause([], settled_at)
+            yield Pause([], caught_up_at)
 
 
-def newest_records(m: Machines, slot: Slot, deadline: float) -> Task[None]:
+def _wait_for_routine_records(m: Machines, slot: Slot, deadline: float) -> Task[None]:
     """Wait for the routine versions of a name that this node would otherwise hear of with its next batch."""
-    if out := m.batches.follow(m.choice.listed(slot), m.tasks.now):
+    out = m.batches.follow(m.choice.listed(slot), m.tasks.now)
+    if out:
         yield Pause(out, m.tasks.now)
-    while m.tasks.now < (until := min(deadline, m.batches.awaited_until())):
+    while True:
+        until = min(deadline, m.batches.awaited_until())
+        if m.tasks.now >= until:
+            return
         yield Pause([], until)
 
 
-def ask(m: Machines, record: Record) -> Out:
+def request_download(m: Machines, record: Record) -> Out:
     """Request this version of an artifact, or a later one. Idempotent."""
     if m.rules.is_asked(record):
         return m.fetching.claim(record)
-    return m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)[1]
+    _code, out = m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)
+    return out
 
 
 def is_intact(m: Machines, ticket: int, record: Record, deadline: float) -> Task[bool]:
@@ -71,32 +89,35 @@ def is_intact(m: Machines, ticket: int, record: Record, deadline: float) -> Task
     return intact
 
 
-def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
-    """Return a version that can be read here, with the newer one that is missing, if any."""
+def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
+    """Return a version that can be read here, with the newer one that is missing, if any.
+
+    Each round reads the state anew, because it may change during any pause. If the target does not arrive,
+    an older version that is here is the answer. Without one, raise `TimedOut`.
+    """
     slot = slot_of(request)
     deadline = m.tasks.now + request.timeout
-    above = request.newer_than or 0
-    yield from first_exchange(m, slot, deadline)
+    newer_than = request.newer_than or 0
+    yield from wait_for_catalog(m, slot, deadline)
     is_live = KINDS[slot.kind].live
     target: Record | None = None
     while True:
         if is_live:
-            yield from newest_records(m, slot, deadline)
+            yield from _wait_for_routine_records(m, slot, deadline)
         listed = m.choice.listed(slot)
-        best = m.choice.winning_version(listed)
-        if target is None or best is None or is_older(best, target) or target.sequence <= above:
-            target = best
-        wanted = _wanted(listed, best)
+        winner = m.choice.winning_version(listed)
+        target = _next_target(target, winner, newer_than)
+        wanted = _version_to_request(listed, winner)
 
-        local = latest(map(m.choice.readable, listed))
-        if local is not None and local.sequence <= above:
-            local = None
+        # Answer with what is here, if that suffices. A copy in our own store is first claimed and hashed.
+        local = _newest_readable(m, listed, newer_than)
         if local is not None and local == m.versions.visible(local.key):
-            if claim := m.fetching.claim(local):
+            claim = m.fetching.claim(local)
+            if claim:
                 yield Pause(claim, m.tasks.now)
                 continue
             # Hash our copy only if it could be the answer.
-            could_answer = _reaches(local, target) or m.tasks.now >= deadline or _is_refused(m, wanted)
+            could_answer = _reaches_target(local, target) or m.tasks.now >= deadline or _is_refused(m, wanted)
             is_usable = False
             if could_answer:
                 is_usable = yield from is_intact(m, ticket, local, deadline)
@@ -104,37 +125,61 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
                 continue  # It was lost or replaced during the check.
             if not is_usable:
                 if listed != m.choice.listed(slot):
-                    continue
+                    continue  # The catalog has changed during the check.
                 local = None
-        if local is not None and _reaches(local, target):
-            return _arrival(m, slot, local, newest=listed[0], best=best)
+        if local is not None and _reaches_target(local, target):
+            return _answer_for(m, slot, local, newest=listed[0], winner=winner)
 
+        # Request what is missing, and wait for a change.
         now = m.tasks.now
-        if wanted is None or wanted.sequence <= above:
-            out = m.flags.expect(ArtifactKey(*slot), above + 1)
+        if wanted is None or wanted.sequence <= newer_than:
+            out = m.flags.expect(ArtifactKey(*slot), newer_than + 1)  # We know of no such version yet.
         else:
-            out = ask(m, wanted)
-        is_pointless = local is not None and _is_refused(m, wanted)
-        if now < deadline and not is_pointless:
-            yield Pause(out, min(deadline, now + FOLLOW_SECONDS / 2) if is_live else deadline)
+            out = request_download(m, wanted)
+        is_waiting_pointless = local is not None and _is_refused(m, wanted)
+        if now < deadline and not is_waiting_pointless:
+            until = deadline
+            if is_live:
+                until = min(deadline, now + FOLLOW_SECONDS / 2)  # Renew the subscription to routine records.
+            yield Pause(out, until)
             continue
 
+        # Give up on the target.
         if out:
             yield Pause(out, now)  # The request outlasts this call.
         if local is not None and wanted is not None:
             return Arrived(local, wanted, m.explainer.why_not_here(wanted, now))
-        why = _why_not(m, slot, wanted, above)
+        why = _why_timed_out(m, slot, wanted, newer_than)
         raise TimedOut(f"{slot.kind} {slot.name} is not here after {request.timeout:g} s: {why}")
 
 
-def _reaches(local: Record, target: Record | None) -> bool:
+def _next_target(target: Record | None, winner: Record | None, newer_than: int) -> Record | None:
+    """Return the version to wait for, given the target so far and the best that is obtainable now."""
+    if target is None or winner is None:
+        return winner
+    if is_older(winner, target):
+        return winner  # The target can no longer be obtained.
+    if target.sequence <= newer_than:
+        return winner  # The caller would not accept the target.
+    return target
+
+
+def _newest_readable(m: Machines, listed: list[Record], newer_than: int) -> Record | None:
+    """Return the latest version that can be read here; None unless its sequence is above `newer_than`."""
+    local = latest(m.choice.readable(record) for record in listed)
+    if local is None or local.sequence <= newer_than:
+        return None
+    return local
+
+
+def _reaches_target(local: Record, target: Record | None) -> bool:
     return target is None or not is_older(local, target)
 
 
-def _arrival(m: Machines, slot: Slot, local: Record, *, newest: Record, best: Record | None) -> Arrived:
+def _answer_for(m: Machines, slot: Slot, local: Record, *, newest: Record, winner: Record | None) -> Arrived:
     """Return the answer for a copy that reaches the target, with any doubt that it is the newest."""
     now = m.tasks.now
-    if best != newest and is_older(local, newest):
+    if winner != newest and is_older(local, newest):
         return Arrived(local, newest, "no living node holds it")
     if m.bucket.is_reading(slot.kind, slot.name, now):
         return Arrived(local, why="the bucket may have a later version, but is still being read")
@@ -143,23 +188,37 @@ def _arrival(m: Machines, slot: Slot, local: Record, *, newest: Record, best: Re
     return Arrived(local, why=m.bucket.first_read_warning(now))
 
 
-def _wanted(listed: list[Record], best: Record | None) -> Record | None:
-    """Return the chosen author's newest version. If no live node holds it, an older one is downloaded."""
-    return next((record for record in listed if best is None or record.key == best.key), None)
+def _version_to_request(listed: list[Record], winner: Record | None) -> Record | None:
+    """Return the winning author's newest version or, without a winner, the newest of all.
+
+    If no live node holds that version, requesting it downloads an older one.
+    """
+    for record in listed:
+        if winner is None or record.key == winner.key:
+            return record
+    return None
 
 
 def _is_refused(m: Machines, record: Record | None) -> bool:
     """Return whether this node's rules keep a version out, so that waiting is pointless."""
-    verdict = None if record is None else m.rules.wanting_of(m.me, record, asked=True)
+    if record is None:
+        return False
+    verdict = m.rules.wanting_of(m.me, record, asked=True)
     return isinstance(verdict, No) and verdict.code != "storage_group"
 
 
-def _why_not(m: Machines, slot: Slot, wanted: Record | None, above: int) -> str:
+def _why_timed_out(m: Machines, slot: Slot, wanted: Record | None, newer_than: int) -> str:
     if wanted is None:
-        ended = [record for record in m.choice.records(slot) if slot.origin or m.catalog.hides_older(record)]
-        if ended and m.catalog.has_ended_with_history(ended[0]):
-            return "it is expired; `ringgossip versions` shows whether a copy is left for `rollback`"
-        return f"it is {m.catalog.unlisted(ended[0])}" if ended else "no node has published it"
-    if wanted.sequence <= above:
+        return _why_not_listed(m, slot)
+    if wanted.sequence <= newer_than:
         return f"version {wanted.sequence} is the newest"
     return m.explainer.why_not_here(wanted, m.tasks.now)
+
+
+def _why_not_listed(m: Machines, slot: Slot) -> str:
+    ended = [record for record in m.choice.records(slot) if slot.origin or m.catalog.hides_older(record)]
+    if not ended:
+        return "no node has published it"
+    if m.catalog.has_ended_with_history(ended[0]):
+        return "it is expired; `ringgossip versions` shows whether a copy is left for `rollback`"
+    return f"it is {m.catalog.unlisted(ended[0])}"
