@@ -12,8 +12,12 @@ from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
+from ringgossip.protocol.replicas.assignment.offering import Offering
+from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.holdings.ended_versions import EndedVersions
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
 from ringgossip.protocol.replicas.holdings.placement import Placement
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
 from ringgossip.protocol.settings import ProtocolSettings
@@ -53,6 +57,10 @@ class Context:
     versions: Versions
     endings: EndedVersions
     replica_map: ReplicaMap
+    older_records: OlderRecords
     placement: Placement
+    demand: LocalDemand
+    wants: Wants
+    offering: Offering
     serving: Serving
     transfer: Transfer

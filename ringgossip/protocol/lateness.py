@@ -72,6 +72,7 @@ class Arrears:
         self._catalog = context.catalog
         self._dialing = context.dialing
         self._rules = context.rules
+        self._wants = context.wants
         self._versions = context.versions
         self._replica_map = context.replica_map
         self._placement = context.placement
@@ -126,7 +127,7 @@ class Arrears:
 
     def lacks_room(self, record: Record) -> bool:
         """Return whether only the limits of our disk keep us from downloading a version."""
-        return _is_for_disk(self._rules.wanting(record))
+        return _is_for_disk(self._wants.wanting(record))
 
     def _held_here(self, record: Record) -> int | None:
         """Return the sequence that we have; None unless we wait for the artifact for our own use."""
@@ -134,7 +135,7 @@ class Arrears:
             return None
         if self._transfer.wanted(record.key) is None and not self.lacks_room(record):
             return None
-        return self._placement.held_sequence(record.key)
+        return self._versions.held_sequence(record.key)
 
     def _held_by(self, peer: PeerId, record: Record) -> int | None:
         """Return the sequence that a member has; None unless it is known to follow the artifact."""
@@ -170,11 +171,11 @@ def refused_for_room(context: Context) -> Iterator[Record]:
     rules = context.rules
     kinds = [kind for kind in KINDS if not rules.fits(kind, 0)]
     for record in context.catalog.records() if kinds else ():
-        if record.kind not in kinds or context.placement.held_sequence(record.key) >= record.sequence:
+        if record.kind not in kinds or context.versions.held_sequence(record.key) >= record.sequence:
             continue
         if record.origin == context.name or context.transfer.wanted(record.key) is not None:
             continue
-        if rules.takes(record) and _is_for_disk(rules.wanting(record)):
+        if rules.takes(record) and _is_for_disk(context.wants.wanting(record)):
             yield record
 
 

@@ -4,7 +4,7 @@ A new order is flooded over the links, and every new link carries the orders in 
 offline catch up. Orders are persisted as flags.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from ringgossip.errors import PeerMisbehaved
@@ -26,11 +26,9 @@ class TokenExtensions:
         *,
         signer: Signer,
         flags: flag_rows.FlagRows,
-        links: Callable[[], Sequence[PeerId]],
     ) -> None:
         """`flags` are the persisted flags of earlier runs."""
         self._signer = signer
-        self._links = links
         self._orders: dict[str, Extension] = {}
         for packed in flag_rows.extension_orders(flags):
             with suppress(PeerMisbehaved):  # Other members send a damaged order again.
@@ -52,7 +50,9 @@ class TokenExtensions:
         """Return the packed orders."""
         return [order.packed for order in self._orders.values()]
 
-    def received(self, orders: Iterable[bytes], sender: PeerId | None) -> tuple[Out, str]:
+    def received(
+        self, orders: Iterable[bytes], sender: PeerId | None, linked: Sequence[PeerId]
+    ) -> tuple[Out, str]:
         """Store and forward the new orders. Return the effects, and what is wrong with an order, if any."""
         before, problem = dict(self._orders), ""
         try:
@@ -71,7 +71,7 @@ class TokenExtensions:
         ]
         out += [Tell(TokenExtended(order.token, order.not_after)) for order in new]
         message = Extensions(tuple(order.packed for order in new))
-        out += [Send(peer, message, LINK) for peer in self._links() if peer != sender]
+        out += [Send(peer, message, LINK) for peer in linked if peer != sender]
         return out, problem
 
     def greeted(self, peer: PeerId, wall: float) -> Out:

@@ -12,13 +12,15 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
-from ringgossip.protocol.core import Draw, Out
+from ringgossip.protocol.core import Out
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.ranking import Ranking
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
 from ringgossip.protocol.requests.answers import DrainReport, Request, SyncReport, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, ReplicaSettings, RuleSettings
 from ringgossip.simulation.specs import PeerSpec
@@ -40,27 +42,22 @@ def world_of(*specs: PeerSpec, seed: int = 1, **more: Any) -> World:
 
 def rules_of(
     me: PeerId,
-    rng: Draw,
     members: Mapping[PeerId, Member] | None = None,
-    catalog: Catalog | None = None,
     settings: RuleSettings | None = None,
-    timing: ReplicaSettings | None = None,
 ) -> Rules:
     """Return one peer's `Rules` in isolation."""
     known = members or {}
+    catalog = Catalog("c")
     return Rules(
         settings=settings or RuleSettings(),
-        timing=timing or ReplicaSettings(),
+        timing=ReplicaSettings(),
         facts=MemberFacts(()),
         me=me,
         name="p0",
-        rng=rng,
-        catalog=catalog or Catalog("c"),
-        flags=PersistedFlags(),
+        catalog=catalog,
+        ranking=Ranking(catalog, Fallbacks().current),
         member=known.get,
         alive=lambda: tuple(known),
-        held_sequence=lambda key: 0,
-        is_unreadable=lambda record, asked: False,
         now=0.0,
     )
 

@@ -23,12 +23,12 @@ from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.policy.members import Members
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.history.expired_downloads import ExpiredDownloads
 from ringgossip.protocol.replicas.history.trash import Trash
+from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.inventory import Versions
-from ringgossip.protocol.replicas.redundancy.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.redundancy.backup_copies import BackupCopies
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from ringgossip.protocol.replicas.removal.eviction import Eviction
@@ -270,7 +270,7 @@ BUGS = {
         returns(False),
     ),
     "keepers_refuse_an_amendment": Bug(
-        "reports_true: an artifact with a copy is listed as lost", Rules, "_renews_our_copy", returns(False)
+        "reports_true: an artifact with a copy is listed as lost", Wants, "_renews_our_copy", returns(False)
     ),
     "download_of_a_live_file_never_moves": Bug("files_advance", Lifecycle, "may_move", returns(False)),
     "absent_holder_is_replaced_at_once": Bug("no_needless_copy", AbsentHolders, "holders", returns([])),

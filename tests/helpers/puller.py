@@ -23,7 +23,9 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.links.breakers import Breakers
-from ringgossip.protocol.replicas.holdings.inventory import Inventory
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
+from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 from ringgossip.protocol.settings import BreakerSettings, DownloadSettings, RuleSettings
 from ringgossip.wire.messages import GetChunks, GetPages, Message, Page
 from tests.helpers.artifacts import Origin
@@ -59,14 +61,15 @@ class Puller:
         self.requested: set[Record] = set()  # the versions that a caller needs exactly
         self.held_up: list[Effect] | None = None  # what a busy disk has yet to do; None: it is idle
         rng = Random(seed)
-        self.rules = rules_of(
-            ME, rng, settings=RuleSettings(bandwidth=Bandwidth(receive_bytes_per_second=rate))
-        )
+        self.rules = rules_of(ME, settings=RuleSettings(bandwidth=Bandwidth(receive_bytes_per_second=rate)))
+        versions = Versions(self.inventory, is_pulled=lambda root: False)
+        self.demand = LocalDemand(rules=self.rules, flags=PersistedFlags(), versions=versions)
         self.transfer = Transfer(
             settings=DownloadSettings(**settings),
             me=ME,
             inventory=self.inventory,
             rules=self.rules,
+            demand=self.demand,
             breakers=breakers or Breakers(BreakerSettings(), rng, lambda peer: peer.hex()[:2]),
             rng=rng,
             holders=lambda record: list(self.known.get(record.root) or [ORIGIN]),

@@ -4,7 +4,7 @@ import pytest
 
 from ringgossip.node.delivery import second_paths
 from ringgossip.protocol.download.lifecycle import Lifecycle
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.wants import Wants
 from tests.search.playing import Play
 from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements
 
@@ -31,7 +31,7 @@ def test_random_story(draw, seed):
     [
         ("hidden by a replacement", draw_replacements, second_paths, "left_by_replaced", []),
         ("not delivered", draw_replacements, second_paths, "own_earlier", []),
-        ("too few copies", draw_keepers, Rules, "_renews_our_copy", False),
+        ("too few copies", draw_keepers, Wants, "_renews_our_copy", False),
         ("growing file stood still", draw_busy_disk, Lifecycle, "may_move", False),
     ],
 )

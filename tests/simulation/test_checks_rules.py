@@ -10,7 +10,7 @@ from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy import eligibility, rules, wanting
 from ringgossip.protocol.policy.eligibility import YES, No
 from ringgossip.protocol.policy.members import Members
-from ringgossip.protocol.replicas.holdings.placement import Placement
+from ringgossip.protocol.replicas.assignment.offering import Offering
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.simulation import read_story, run_story
 
@@ -65,7 +65,7 @@ def test_disk_resuming_too_early_is_detected(monkeypatch: Patch) -> None:
 def test_missing_repair_is_detected(monkeypatch: Patch) -> None:
     # Disable both mechanisms, since either is enough: chosen holders download, and the origin offers.
     monkeypatch.setattr(wanting.Census, "missing", lambda census, origin: 0)
-    monkeypatch.setattr(Placement, "offer", lambda *_, **__: [])
+    monkeypatch.setattr(Offering, "offer", lambda *_, **__: [])
     assert failure("copies", seeds=1) == "target"
 
 

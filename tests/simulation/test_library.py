@@ -12,7 +12,8 @@ from hypothesis import find, given, settings
 from ringgossip.events import PeerLost, PeerRecovered
 from ringgossip.protocol.core import Tell
 from ringgossip.protocol.policy.eligibility import YES
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
+from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.simulation import PeerSpec, World, fault_plans, read_story, run_story
 from ringgossip.simulation import world as plain
 from ringgossip.simulation.checks.invariants import PromiseBroken
@@ -51,8 +52,8 @@ def test_resurrection_and_false_death_are_detected() -> None:
 
 
 def test_ignored_rule_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Rules, "may_receive", lambda *_: YES)
-    monkeypatch.setattr(Rules, "wanting", lambda *_: YES)
+    monkeypatch.setattr(LocalDemand, "may_receive", lambda *_: YES)
+    monkeypatch.setattr(Wants, "wanting", lambda *_: YES)
     world = World([PeerSpec("a"), PeerSpec("b"), PeerSpec("chief", role="coordinator")], seed=1)
     world.start()
     world.run(3.0)

@@ -25,7 +25,8 @@ from ringgossip.protocol.membership.member_table import Standing
 from ringgossip.protocol.peer import PeerCore, on_copies
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.policy.eligibility import YES
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
+from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.disk import Disk
@@ -233,8 +234,8 @@ def wrong_chunk_given(patch: pytest.MonkeyPatch) -> None:
 
 def eligibility_not_asked(patch: pytest.MonkeyPatch) -> None:
     """Eligibility is never checked, so a coordinator receives everything."""
-    patch.setattr(Rules, "may_receive", lambda *_: YES)
-    patch.setattr(Rules, "wanting", lambda *_: YES)
+    patch.setattr(LocalDemand, "may_receive", lambda *_: YES)
+    patch.setattr(Wants, "wanting", lambda *_: YES)
 
 
 def budget_ignored(patch: pytest.MonkeyPatch) -> None:

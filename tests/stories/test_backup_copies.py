@@ -35,7 +35,7 @@ def measure(world, index, free):
 
 def offer(world, record, index):
     peer = core(world, index).me
-    act(world, AUTHOR, lambda m, now: m.placement.offer_to(peer, record, insist=True))
+    act(world, AUTHOR, lambda m, now: m.offering.offer_to(peer, record, insist=True))
     world.run(2.0)
 
 

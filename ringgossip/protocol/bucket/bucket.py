@@ -55,8 +55,10 @@ class BucketMachine:
         settings: Bucket | None,
         pending: PendingFetches,
         older_versions: OlderVersionLookup,
-        earlier: OlderVersionRepair,
+        older_version_repair: OlderVersionRepair,
         *,
+        access: Access,
+        first_read: FirstRead,
         orders: Callable[[], Iterable[bytes]],
         is_held: Callable[[Record], bool],
         is_caught_up: Callable[[], bool],
@@ -72,12 +74,12 @@ class BucketMachine:
         self.contents: Contents = context.placement.bucket
         contents = self.contents
         self._holders = contents.key_holders
-        self.access = access = Access(context.rng)
+        self.access = access
         self._claims = claims = Claims(
             me=context.me, key_holders=self._holders, access=access, unsent=context.unsent
         )
         self._writes = writes = settings is not None and settings.write
-        self.first_read = first_read = FirstRead(rules=context.rules, access=access)
+        self.first_read = first_read
         self._transfer = context.transfer
         self.discovery = discovery = Discovery(
             context, writes=writes, contents=contents, access=access, first_read=first_read, orders=orders
@@ -101,7 +103,7 @@ class BucketMachine:
             pending=pending,
             is_held=is_held,
         )
-        self.kept = KeptVersions(context, contents=contents, discovery=discovery, earlier=earlier)
+        self.kept = KeptVersions(context, contents=contents, discovery=discovery, older_version_repair=older_version_repair)
         self._auditor = Auditor(context, access=access, discovery=discovery)
         self._verification = Verification(context, access=access, discovery=discovery, uploads=self.uploads)
         self._is_used = False  # whether we have a bucket, or have seen a member that has one
@@ -193,10 +195,6 @@ class BucketMachine:
     def is_loading(self) -> bool:
         """Return whether the first read is incomplete, and progressing."""
         return self.first_read.is_loading()
-
-    def is_reading(self, kind: str, name: str, now: float) -> bool:
-        """Return whether the first read is progressing, and may still add a record of this name."""
-        return self.first_read.is_reading(kind, name)
 
     def has_loaded(self) -> bool:
         """Return whether the first read is complete; true also on a node without a bucket."""

@@ -1,6 +1,6 @@
 """What this peer believes the bucket to have: each artifact's newest version, and older ones on request.
 
-A passive table, which placement, history and survivors query. `discovery.py` fills it. In a cluster without a
+A passive table, which placement, history and repair query. `discovery.py` fills it. In a cluster without a
 bucket it is empty.
 """
 

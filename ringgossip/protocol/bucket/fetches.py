@@ -29,6 +29,7 @@ from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, FetchM
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
+from ringgossip.protocol.policy.wanting import refusal_code
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 from ringgossip.protocol.replicas.redundancy.lost_versions import GRACE
@@ -85,7 +86,8 @@ class Fetches:
         self._catalog = context.catalog
         self._dialing = context.dialing
         self._unsent = context.unsent
-        self._rules = context.rules
+        self._wants = context.wants
+        self._demand = context.demand
         self._versions = context.versions
         self._placement = context.placement
         self._transfer = context.transfer
@@ -151,7 +153,7 @@ class Fetches:
         self._pending.check(key, now)
         if record != self._placement.current(newest):
             return self._older_versions.fetch(record, now)
-        self._rules.ask(key, record.sequence)
+        self._demand.ask(key, record.sequence)
         return [] if key in self._fetching else self._transfer.want(record, now)
 
     def needed(self, notice: BucketNeeded, now: float) -> Out:
@@ -248,12 +250,12 @@ class Fetches:
             return True
         if not self._first_read.is_awaited(record):
             return False
-        return self._rules.is_asked(record) or not self._catalog.newer_author(record)
+        return self._demand.is_asked(record) or not self._catalog.newer_author(record)
 
     def _urgency(self, record: Record) -> _Urgency:
         if self._is_awaited(record):
             return _Urgency.AWAITED
-        if self._rules.is_asked(record) or record != self._catalog.get(record.key):
+        if self._demand.is_asked(record) or record != self._catalog.get(record.key):
             # An older version is fetched only on request, or because no newer one is left.
             return _Urgency.ASKED
         return _Urgency.SELECTED if self._first_read.is_selected(record) else _Urgency.OTHER
@@ -267,7 +269,7 @@ class Fetches:
             return []
         del self._fetching[key]
         self._pending.check(key, now)
-        return [WantChanged(newest, True)] if record != newest and self._rules.wanting(newest) else []
+        return [WantChanged(newest, True)] if record != newest and self._wants.wanting(newest) else []
 
     def _start(self, now: float) -> Out:
         out: Out = []
@@ -292,7 +294,7 @@ class Fetches:
 
     def _is_beyond_keep(self, record: Record) -> bool:
         is_newest = record == self._catalog.get(record.key)
-        return is_newest and getattr(self._rules.wanting(record), "code", "") == "evicted"
+        return is_newest and refusal_code(self._wants.wanting(record)) == "evicted"
 
     def _may_start(self, record: Record, urgency: _Urgency) -> bool:
         first_read = self._first_read

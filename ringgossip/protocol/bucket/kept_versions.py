@@ -31,7 +31,7 @@ class KeptVersions:
     """The state machine that fetches kept versions. It also runs on nodes without keys."""
 
     def __init__(
-        self, context: Context, *, contents: Contents, discovery: Discovery, earlier: OlderVersionRepair
+        self, context: Context, *, contents: Contents, discovery: Discovery, older_version_repair: OlderVersionRepair
     ) -> None:
         self._catalog = context.catalog
         self._membership = context.membership
@@ -41,7 +41,7 @@ class KeptVersions:
         self._transfer = context.transfer
         self._contents = contents
         self._discovery = discovery
-        self._earlier = earlier
+        self._older_version_repair = older_version_repair
         self._fetched: set[bytes] = set()  # the databases that this node has fetched from the bucket
         self._missing: dict[bytes, list[Record]] = {}  # key hash -> the versions that we wait for
         self._deadlines = Deadlines()  # by key hash
@@ -112,16 +112,16 @@ class KeptVersions:
         kept = [record for record in dict.fromkeys(stored) if record != newest and not record.withdrawn]
         if not self._rules.settings.collects:
             kept = _last_of_each_file(kept)
-        missing = list(filter(self._earlier.wants, kept)) if self._is_wanted(newest) else []
+        missing = list(filter(self._older_version_repair.wants, kept)) if self._is_wanted(newest) else []
         for record in self._missing.pop(key_hash, ()):
             if record not in kept:  # It is damaged, and would hold up the version that replaces it.
-                self._earlier.give_up(record, now)
+                self._older_version_repair.give_up(record, now)
         if missing:
             self._missing[key_hash] = missing
             self._deadlines.set(("", key_hash), now + _RECHECK)
         if self._versions.visible(newest.key) is None and self._transfer.wanted(newest.key) == newest:
             return []  # The newest version goes first.
-        return [effect for record in missing for effect in self._earlier.fetch(record, now)]
+        return [effect for record in missing for effect in self._older_version_repair.fetch(record, now)]
 
     def _report_rivals(self, rivals: list[Record]) -> Out:
         """Show an author the versions that have the sequence of its own, so that it takes a higher one."""

@@ -12,7 +12,7 @@ false claim cannot stop uploads.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from ringgossip.content.chunks import hash_bytes
@@ -20,8 +20,8 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import JOINED, kinds_of
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.wanting import rendezvous
+from ringgossip.protocol.policy.eligibility import Verdict
+from ringgossip.protocol.policy.wanting import Wanted, refusal_code, rendezvous
 
 WRITES, READS, FAILS = "w", "r", "-"
 
@@ -65,9 +65,12 @@ def _access_of(abilities: frozenset[str]) -> _Access | None:
 class KeyHolders:
     """The members with keys to our bucket or, if we have no keys, to the one that we follow."""
 
-    def __init__(self, membership: Membership, rules: Rules) -> None:
+    def __init__(
+        self, membership: Membership, wanting_of: Callable[[PeerId, Record, bool], Wanted | Verdict]
+    ) -> None:
+        """`wanting_of(peer, record, asked)` returns why a member wants a version, or why not."""
         self._membership = membership
-        self._rules = rules
+        self._wanting_of = wanting_of
         self._all: dict[PeerId, _Access] = {}
         self.ours: dict[PeerId, _Access] = {}  # sorted by peer id
         self._able: dict[tuple[str, bool], list[PeerId]] = {}  # cache: (kind, writes) -> members
@@ -167,7 +170,7 @@ class KeyHolders:
             assert member is not None
             if writes and member.name == record.origin:
                 fit = 0
-            elif getattr(self._rules.wanting_of(peer, record), "why", "") == "role":
+            elif getattr(self._wanting_of(peer, record, False), "why", "") == "role":
                 fit = 1
             else:
                 fit = 2 if self.may_receive(peer, record) else 3
@@ -184,5 +187,5 @@ class KeyHolders:
 
     def may_receive(self, peer: PeerId, record: Record) -> bool:
         """Return whether a member's rights and settings let it have a version."""
-        verdict = self._rules.wanting_of(peer, record, asked=True)
-        return bool(verdict) or getattr(verdict, "code", "") == "storage_group"
+        verdict = self._wanting_of(peer, record, True)
+        return bool(verdict) or refusal_code(verdict) == "storage_group"

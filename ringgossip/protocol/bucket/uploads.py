@@ -104,7 +104,8 @@ class Uploads:
         self._name = context.name
         self._catalog = context.catalog
         self._unsent = context.unsent
-        self._rules = context.rules
+        self._wants = context.wants
+        self._demand = context.demand
         self._versions = context.versions
         self._placement = context.placement
         self._replica_map = context.replica_map
@@ -484,8 +485,8 @@ class Uploads:
     def _pull(self, record: Record, now: float) -> Out:
         if not self._holders.may_receive(self._me, record):
             return []
-        if not self._rules.wanting(record):
-            self._rules.ask(record.key, record.sequence)
+        if not self._wants.wanting(record):
+            self._demand.ask(record.key, record.sequence)
         return self._transfer.want(record, now)
 
     # --- starting jobs ----------------------------------------------------------------------------

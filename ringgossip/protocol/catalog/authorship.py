@@ -111,14 +111,14 @@ class Authorship:
         store: bytes,
         fresh: bool,
         with_terms: Callable[[Draft], Draft] = lambda draft: draft,
-        is_reading: Callable[[str, str, float], bool] = lambda kind, name, now: False,
+        is_reading: Callable[[str, str], bool] = lambda kind, name: False,
         has_token_expired: Callable[[float], bool] = lambda now: False,
         may_be_routine: Callable[[Record, Record], bool] = lambda previous, record: False,
         persisting: Callable[[Record], Out] = lambda record: [Persist(record)],
     ) -> None:
         """`with_terms` applies our `retention:` to a new version.
 
-        `is_reading(kind, name, now)` returns whether the first read of the bucket may still find that name.
+        `is_reading(kind, name)` returns whether the first read of the bucket may still find that name.
         """
         self._has_token_expired = has_token_expired
         self._persisting = persisting
@@ -155,7 +155,7 @@ class Authorship:
     def publish(self, draft: Draft, now: float) -> Out:
         """Number, sign and persist a publication."""
         needs_catalog = self._fresh or (draft.life.preexisting and not draft.amends)
-        if needs_catalog and (not self.informed or self._is_reading(draft.kind, draft.name, now)):
+        if needs_catalog and (not self.informed or self._is_reading(draft.kind, draft.name)):
             if len(self._held_back) + len(self._unread) >= 100_000:
                 reason = "too many publications wait for the first exchange"
                 return [PublishRefused(draft.ticket, reason, again=True)]

@@ -4,7 +4,6 @@
 a living member holds, and which can be read here.
 """
 
-from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -16,9 +15,10 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.first_read import FirstRead
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
+from ringgossip.protocol.policy.wanting import refusal_code
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
@@ -83,21 +83,22 @@ class Choice:
         older_versions: OlderVersionLookup,
         shared_storage: SharedStorage,
         last_checkpoints: LastCheckpoints,
-        undo: UndoCopies,
-        is_reading: Callable[[str, str, float], bool],
+        first_read: FirstRead,
     ) -> None:
         self._membership = context.membership
         self._started_at = context.started_at
-        self._is_reading = is_reading
+        self._first_read = first_read
         self._last_checkpoints = last_checkpoints
-        self._undo = undo
+        self._endings = context.endings
         self._name = context.name
         self._catalog = context.catalog
         self._flags = context.flags
         self._rules = context.rules
+        self._wants = context.wants
         self._versions = context.versions
         self._placement = context.placement
         self._older_versions = older_versions
+        self._older_records = context.older_records
         self._shared_storage = shared_storage
 
     def records(self, slot: Slot) -> list[Record]:
@@ -130,11 +131,15 @@ class Choice:
         """Return the version that counts: the latest one that a living member holds."""
         return latest(map(self._placement.current, listed))
 
+    def is_readable(self, record: Record) -> bool:
+        """Return whether this is the newest version of its artifact that can be read here."""
+        return self.readable(record) == record
+
     def readable(self, newest: Record) -> Record | None:
         """Return the newest version of an artifact that can be read here, also on a shared disk."""
         shown = self._shared_storage.shared_copy(newest.key)
         found = filter(None, [self._versions.visible(newest.key), None if shown is None else shown.record])
-        since = self._older_versions.ended_at(newest)
+        since = self._older_records.ended_at(newest)
         return max(
             (record for record in found if record.sequence > since),
             key=lambda record: record.sequence,
@@ -160,7 +165,7 @@ class Choice:
         if delivered is not None and (once or delivered.is_away) and delivered.was_taken(chosen):
             return Otherwise.LEAVE
         is_new = delivered is None or precedence(delivered) != precedence(chosen)
-        return Otherwise.LATER if is_new and self._is_reading(slot.kind, slot.name, now) else chosen
+        return Otherwise.LATER if is_new and self._first_read.is_reading(slot.kind, slot.name) else chosen
 
     def candidates(self, slot: Slot, delivered: Entry | None, now: float, all_here: bool) -> list[Record]:
         """Return the versions that may get the path. With `all_here`, as if this node had every replica."""
@@ -189,7 +194,7 @@ class Choice:
         if (
             newest is None
             or newest not in listed
-            or delivered.sequence <= self._older_versions.ended_at(newest)
+            or delivered.sequence <= self._older_records.ended_at(newest)
         ):
             return False
         roots = [content.root for content in delivered.contents] or [delivered.root]  # or the user's original
@@ -292,7 +297,7 @@ class Choice:
         if winner is None or local.sequence >= winner.sequence or not KINDS[local.kind].has_games:
             return False
         has_deleted_games = descent(local, winner).may_lack_data or deleted_between(local, winner) > 0
-        return has_deleted_games and getattr(self._rules.wanting(winner), "code", "") == "evicted"
+        return has_deleted_games and refusal_code(self._wants.wanting(winner)) == "evicted"
 
     def _instead_of(self, delivered: Entry, local: Record | None, listed: list[Record]) -> Record | Otherwise:
         """Return what becomes of a path that holds a delivery, given the best local version."""
@@ -300,7 +305,7 @@ class Choice:
         if newest is None:
             return local or Otherwise.LEAVE  # The index was lost, and the record has yet to come back.
         copy = self._versions.visible(newest.key) or self._shared_storage.shared_copy(newest.key)
-        if self._undo.is_set_aside(newest.key):
+        if self._endings.is_set_aside(newest.key):
             copy = None
         if delivered.is_link and copy is None:
             return local or Otherwise.REMOVE  # The link dangles.
@@ -318,7 +323,7 @@ class Choice:
     def _last_of_series(self, slot: Slot) -> Record | None:
         """Return the expired checkpoint of this name that we keep until we have a newer one."""
         newest = next(filter(self._catalog.is_rotated_out, self._in_play(slot)), None)
-        if newest is None or is_bundle(newest) or self._undo.is_set_aside(newest.key):
+        if newest is None or is_bundle(newest) or self._endings.is_set_aside(newest.key):
             return None
         held = self.readable(newest)
         return held if held is not None and self._last_checkpoints.is_last_of_series(held) else None

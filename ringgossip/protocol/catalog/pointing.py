@@ -15,7 +15,6 @@ from ringgossip.protocol.catalog.choice import Choice, Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 
 # Returns whether a target is delivered on this node, or no rule here delivers it.
 IsThere = Callable[[Target], bool]
@@ -50,10 +49,10 @@ def first_usable(versions: Iterable[Record], delivered: Stamped | None, is_there
 class Pointing:
     """Amends the decisions of `Choice.delivery`. It has no state of its own."""
 
-    def __init__(self, context: Context, *, choice: Choice, older_versions: OlderVersionLookup) -> None:
+    def __init__(self, context: Context, *, choice: Choice) -> None:
         self._choice = choice
         self._versions = context.versions
-        self._older_versions = older_versions
+        self._older_records = context.older_records
 
     def delivery(
         self,
@@ -102,7 +101,7 @@ class Pointing:
         return [version for version in held if is_older(version, pointer)]
 
     def _held(self, newest: Record) -> list[Record]:
-        since = self._older_versions.ended_at(newest)
+        since = self._older_records.ended_at(newest)
         found = (*self._versions.held(newest.key), self._choice.readable(newest))
         return [version for version in found if version is not None and version.sequence > since]
 

@@ -1,6 +1,6 @@
 """The wanted versions that have no slot, by what they wait for.
 
-- `queue`: a slot. Downloads start by their rank in `rules`, then scarcest first, then by a lottery weighted
+- `queue`: a slot. Downloads start by their rank in `demand`, then scarcest first, then by a lottery weighted
   with the drain urgency of their sources.
 - `deferrals`: the copy of a neighbour in our zone. Such a version stays in `queue`, without a turn.
 - `unserved`: a source. A parked version keeps its verified chunks, and is queued again when a source appears.
@@ -20,7 +20,7 @@ from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBack
 from ringgossip.protocol.download.supply import Supply
 from ringgossip.protocol.download.unserved import Unserved
 from ringgossip.protocol.policy.quotas import Quotas
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
 
 _ENOUGH_HOLDERS = 8  # With this many known holders, a version no longer counts as scarce.
@@ -33,7 +33,7 @@ class Backlog:
         self,
         *,
         settings: DownloadSettings,
-        rules: Rules,
+        demand: LocalDemand,
         supply: Supply,
         queue: DownloadQueue,
         backoff: RetryBackoff,
@@ -41,7 +41,7 @@ class Backlog:
         deferrals: Deferrals,
     ) -> None:
         self._settings = settings
-        self._rules = rules
+        self._demand = demand
         self._supply = supply
         self.queue = queue
         self.backoff = backoff
@@ -71,7 +71,9 @@ class Backlog:
         # A linked origin that has not confirmed its copy has probably deleted it: those go last.
         likely = not holders or any(self._supply.is_likely(peer, record) for peer in holders)
         scarcity = min(_ENOUGH_HOLDERS, len(holders)) if likely else _ENOUGH_HOLDERS + 1
-        self.queue.put(record, self._rules.rank(record), scarcity, self._rules.urgency(record, holders, now))
+        self.queue.put(
+            record, self._demand.rank(record), scarcity, self._demand.urgency(record, holders, now)
+        )
 
     def reject(self, record: Record, reason: str) -> Out:
         """Mark a record's content as invalid, so that it is never tried again."""

@@ -18,6 +18,7 @@ from ringgossip.protocol.download.download_queue import DownloadQueue
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.zones import SMALL, TRIES, Zones
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
 
 _LONGEST: Final = 120.0  # seconds for which our own backlog, or a slow link, can extend a wait
@@ -40,6 +41,7 @@ class Deferrals:
         *,
         settings: DownloadSettings,
         rules: Rules,
+        demand: LocalDemand,
         zones: Zones,
         queue: DownloadQueue,
         pulls: Mapping[bytes, Pull],
@@ -47,6 +49,7 @@ class Deferrals:
     ) -> None:
         self._seconds = settings.zone_wait
         self._rules = rules
+        self._demand = demand
         self._zones = zones
         self._queue = queue
         self._pulls = pulls
@@ -103,7 +106,7 @@ class Deferrals:
 
     def _is_too_early(self, record: Record, wait: _Wait, now: float) -> bool:
         """Return whether we would not have the version yet either, were we its importer."""
-        rank, first = self._rules.rank(record), self._queue.first_rank(record.kind)
+        rank, first = self._demand.rank(record), self._queue.first_rank(record.kind)
         if first is not None and first <= rank:
             return True
         ours = (

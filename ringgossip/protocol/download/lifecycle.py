@@ -34,6 +34,7 @@ from ringgossip.protocol.download.sources import HolderSearch
 from ringgossip.protocol.download.supply import Supply
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 
@@ -49,6 +50,7 @@ class Lifecycle:
         settings: DownloadSettings,
         inventory: Inventory,
         rules: Rules,
+        demand: LocalDemand,
         slots: Slots,
         supply: Supply,
         backlog: Backlog,
@@ -60,6 +62,7 @@ class Lifecycle:
         self._settings = settings
         self._inventory = inventory
         self._rules = rules
+        self._demand = demand
         self._slots = slots
         self._supply = supply
         self._backlog = backlog
@@ -107,7 +110,7 @@ class Lifecycle:
         if rival is not None:
             out += self._stop(rival, True, now)
             self._backlog.enqueue(rival.record, now)
-        verdict = self._rules.may_receive(record)
+        verdict = self._demand.may_receive(record)
         if verdict:
             out += self._start(record, entry[4], now)
         elif isinstance(verdict, No):
@@ -137,8 +140,8 @@ class Lifecycle:
         return max([pull.last_progress, *(source.last_progress for source in answering)])
 
     def _start(self, record: Record, urgency: float, now: float) -> Out:
-        lane = self._rules.lane(record)
-        pull = Pull(record, self._rules.rank(record, lane), now, urgency, lane, last_progress=now)
+        lane = self._demand.lane(record)
+        pull = Pull(record, self._demand.rank(record, lane), now, urgency, lane, last_progress=now)
         pull.from_bucket = self._supply.from_bucket(record)
         self._slots.add(pull)
         if self._inventory.holds_content(record):
@@ -153,8 +156,8 @@ class Lifecycle:
 
     def settle_lane(self, pull: Pull) -> None:
         """Replace the estimated lane, now that the missing chunks are known. `VACUUM` changes them all."""
-        pull.lane = self._rules.lane(pull.record, pull.bytes_to_fetch())
-        self._slots.set_rank(pull, self._rules.rank(pull.record, pull.lane))
+        pull.lane = self._demand.lane(pull.record, pull.bytes_to_fetch())
+        self._slots.set_rank(pull, self._demand.rank(pull.record, pull.lane))
 
     def _needs_proof(self, record: Record) -> bool:
         """Return whether a record's root might be that of content which its origin may not read."""

@@ -25,7 +25,7 @@ from operator import attrgetter
 from ringgossip._base.bit_set import without
 from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Out, RouteFailed, RouteWorked, Send
 from ringgossip.protocol.download.chunk_picker import pick
@@ -37,6 +37,7 @@ from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weights import Lane
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 from ringgossip.wire.messages import CancelChunks, GetChunks, GetPages
@@ -66,6 +67,8 @@ class RequestScheduler:
         settings: DownloadSettings,
         me: PeerId,
         rules: Rules,
+        demand: LocalDemand,
+        pullers: Callable[[Record], Sequence[PeerId]],
         breakers: Breakers,
         suspected: Callable[[PeerId], bool],
         rng: Draw,
@@ -79,6 +82,7 @@ class RequestScheduler:
         self._lag = lag
         self._rng = rng
         self._rules = rules
+        self._demand = demand
         self._breakers = breakers
         self._suspected = suspected
         self._pulls = pulls
@@ -86,7 +90,15 @@ class RequestScheduler:
         self._bucket = TokenBucket(rules.settings.bandwidth.receive_bytes_per_second, now, LATE)
         self._fairness = DownloadFairness()
         self.sources: dict[PeerId, ChunkSource] = {}
-        self.zones = Zones(settings=settings, me=me, rules=rules, sources=self.sources, suspected=suspected)
+        self.zones = Zones(
+            settings=settings,
+            me=me,
+            rules=rules,
+            demand=demand,
+            pullers=pullers,
+            sources=self.sources,
+            suspected=suspected,
+        )
         # Every source with open requests or in a pause after `Busy`. In a large cluster these are few.
         self.engaged: dict[PeerId, ChunkSource] = {}
         self._strikes: dict[PeerId, int] = {}  # disconnected peer -> number of wrong chunks it sent
@@ -354,7 +366,7 @@ class RequestScheduler:
                 continue
             if pull.phase is not Phase.PULLING or not holding:
                 continue
-            if now < source.spent_until and self._rules.priority_of(pull.record) != "critical":
+            if now < source.spent_until and self._demand.priority_of(pull.record) != "critical":
                 continue
             own = self._limits.get(pull.record.key)
             if own is not None and not own.may_take(now):
@@ -461,7 +473,7 @@ class RequestScheduler:
         """Return whether a large download has lost a source's whole window to those that are only smaller."""
         if pull.lane is not Lane.BULK:
             return False
-        as_small = self._rules.rank(pull.record, Lane.SMALL)
+        as_small = self._demand.rank(pull.record, Lane.SMALL)
         others = filter(None, (self._pulls.get(ask.root) for ask in source.asks.values()))
         return all(other.lane is Lane.UPDATE or other.rank == as_small for other in others)
 
@@ -554,7 +566,7 @@ class RequestScheduler:
     def _send_ask(self, source: ChunkSource, pull: Pull, indices: list[int], now: float) -> Out:
         self._request = self._request % (2**32 - 1) + 1
         waiting = {index: pull.length(index) for index in indices}
-        priority = self._rules.priority_of(pull.record)
+        priority = self._demand.priority_of(pull.record)
         critical, compressed = priority == "critical", self._rules.compresses(source.peer)
         ask = Ask(self._request, pull.root, waiting, now, critical=critical, compressed=compressed)
         if not source.outstanding and pull.root in self._working:

@@ -11,7 +11,7 @@ from ringgossip.protocol.core import BY_ASKING, BY_DIALLING, Out, Tell
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.sources import ChunkSource
 from ringgossip.protocol.links.breakers import Breakers
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 
 NO_HOLDER = "no holder is reachable"
@@ -40,7 +40,7 @@ class Supply:
         self,
         *,
         inventory: Inventory,
-        rules: Rules,
+        demand: LocalDemand,
         breakers: Breakers,
         sources: Mapping[PeerId, ChunkSource],
         bucket: BucketSource | None,
@@ -50,7 +50,7 @@ class Supply:
         name_of: Callable[[PeerId], str],
     ) -> None:
         self._inventory = inventory
-        self._rules = rules
+        self._demand = demand
         self._breakers = breakers
         self._sources = sources
         self._bucket = bucket
@@ -99,7 +99,7 @@ class Supply:
             return False
         if not source.busy_because:
             return True
-        critical = record is not None and self._rules.priority_of(record) == "critical"
+        critical = record is not None and self._demand.priority_of(record) == "critical"
         return now >= source.busy_until and (critical or now >= source.spent_until)
 
     def is_likely(self, peer: PeerId, record: Record) -> bool:

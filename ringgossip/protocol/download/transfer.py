@@ -36,6 +36,7 @@ from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weights import SMALL_BYTES, Lane
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.wire.messages import Interest
@@ -54,6 +55,7 @@ class Transfer:
         me: PeerId,
         inventory: Inventory,
         rules: Rules,
+        demand: LocalDemand,
         breakers: Breakers,
         rng: Draw,
         holders: Callable[[Record], Iterable[PeerId]],
@@ -64,6 +66,7 @@ class Transfer:
         tries: Mapping[ArtifactKey, int] | None = None,
         alive: Callable[[PeerId], bool] = lambda peer: True,
         confirmed: Callable[[PeerId, Record], bool] = lambda peer, record: True,
+        pullers: Callable[[Record], Sequence[PeerId]] = lambda record: (),
         wanters: Callable[[Record], Sequence[PeerId]] = lambda record: (),
         quotas: Quotas | None = None,
         substitute: Callable[[Record], Record | None] = lambda record: record,
@@ -74,6 +77,7 @@ class Transfer:
         """`holders` lists the peers that may have a complete copy, linked or not, including the origin.
 
         `confirmed` returns whether the peer itself said that it holds the record.
+        `pullers` lists the members that download a version without being asked to.
         `wanters` lists the members that download each routine version at once.
         `suspected` returns whether a peer is suspected to be down; it is then tried last, not excluded.
         `substitute` maps a version that no living member holds to the one to download instead, if any.
@@ -81,6 +85,7 @@ class Transfer:
         """
         self._settings = settings
         self._rules = rules
+        self._demand = demand
         self._inventory = inventory
         self._substitute = substitute
         lag = lag or Lag()
@@ -91,6 +96,8 @@ class Transfer:
             settings=settings,
             me=me,
             rules=rules,
+            demand=demand,
+            pullers=pullers,
             breakers=breakers,
             suspected=suspected,
             rng=rng,
@@ -103,7 +110,7 @@ class Transfer:
             me=me,
             rng=rng,
             holders=holders,
-            pullers=rules.pullers,
+            pullers=pullers,
             wanters=wanters,
             sources=scheduler.sources,
             review=scheduler.zones.review,
@@ -112,7 +119,7 @@ class Transfer:
         )
         self._supply = supply = Supply(
             inventory=inventory,
-            rules=rules,
+            demand=demand,
             breakers=breakers,
             sources=scheduler.sources,
             bucket=bucket,
@@ -125,6 +132,7 @@ class Transfer:
         self._deferrals = deferrals = Deferrals(
             settings=settings,
             rules=rules,
+            demand=demand,
             zones=scheduler.zones,
             queue=queue,
             pulls=slots.by_root,
@@ -132,7 +140,7 @@ class Transfer:
         )
         self.backlog = backlog = Backlog(
             settings=settings,
-            rules=rules,
+            demand=demand,
             supply=supply,
             queue=queue,
             backoff=backoff,
@@ -144,6 +152,7 @@ class Transfer:
             settings=settings,
             inventory=inventory,
             rules=rules,
+            demand=demand,
             slots=slots,
             supply=supply,
             backlog=backlog,
@@ -211,7 +220,7 @@ class Transfer:
     def _want_during(self, pull: Pull, record: Record, now: float) -> Out:
         """Want a version of an artifact that is being downloaded."""
         before = pull.rank
-        self._slots.set_rank(pull, self._rules.rank(record, pull.lane))
+        self._slots.set_rank(pull, self._demand.rank(record, pull.lane))
         # For two records with one sequence, the catalog's latest choice wins.
         newest = pull.newer or pull.record
         if record != pull.record and record.sequence >= newest.sequence:

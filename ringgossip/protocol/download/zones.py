@@ -24,6 +24,7 @@ from ringgossip.protocol.download.sources import Ask, ChunkSource
 from ringgossip.protocol.links.connections import nearest
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import rendezvous
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
 
 SMALL: Final = 4 * 2**20  # bytes up to which one node imports the whole content
@@ -44,12 +45,16 @@ class Zones:
         settings: DownloadSettings,
         me: PeerId,
         rules: Rules,
+        demand: LocalDemand,
+        pullers: Callable[[Record], Sequence[PeerId]],
         sources: Mapping[PeerId, ChunkSource],
         suspected: Callable[[PeerId], bool],
     ) -> None:
         self._settings = settings
         self._me = me
         self._rules = rules
+        self._demand = demand
+        self._pullers = pullers
         self._sources = sources
         self._suspected = suspected
         self.received: Counter[int] = Counter()  # bytes by the rank of their download; the caller adds them
@@ -58,11 +63,11 @@ class Zones:
 
     def applies(self, record: Record) -> bool:
         """Return whether the download of a version spares the links between zones."""
-        return bool(self._rules.zone) and self._rules.priority_of(record) != "critical"
+        return bool(self._rules.zone) and self._demand.priority_of(record) != "critical"
 
     def importers(self, record: Record) -> list[PeerId]:
         """Return the nodes of our zone that import a version, in the order that all of them compute."""
-        return self._ranked(filter(self._rules.is_inside, self._rules.pullers(record)), record)
+        return self._ranked(filter(self._rules.is_inside, self._pullers(record)), record)
 
     def _ranked(self, peers: Iterable[PeerId], record: Record) -> list[PeerId]:
         return sorted(peers, key=lambda peer: rendezvous(record.key.hash, peer, 1.0))[:_MAX_IMPORTERS]

@@ -303,6 +303,14 @@ class Membership:
             if self._states.ended(certificate) is None
         ]
 
+    def is_live(self, peer: PeerId) -> bool:
+        """Return whether a peer is an alive or suspect member."""
+        return peer in self.alive()
+
+    def live_count(self) -> int:
+        """Return the number of alive and suspect members."""
+        return len(self.alive())
+
     def alive(self) -> tuple[PeerId, ...]:
         """Return all alive and suspect members, starting with this node unless it has left."""
         if self._alive is None:

@@ -49,7 +49,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # planes           Decodes chunks that are sent as byte planes (see `content/planes.py`).
 # empty            Accepts an empty file of the kind `models`.
 # formats          Tells JSON Lines from SQLite by a record's epoch, and not by its name.
-# awaits           Takes reports of absent holders (see `replicas/redundancy/absent_holders.py`).
+# awaits           Takes reports of absent holders (see `replicas/holdings/absent_holders.py`).
 # history          Answers queries about its trash (see `replicas/history/trash_queries.py`).
 # nearest          Has found several addresses by itself, so their order is no choice (`net/nearness.py`).
 # leaf             Uses relays, but does not act as one.

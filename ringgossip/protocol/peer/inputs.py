@@ -151,9 +151,9 @@ class PeerCore:
             can_wait = is_large_catalog and record.size <= SMALL_BYTES and not KINDS[record.kind].essential
             if can_wait or m.inventory.holds(record):
                 continue
-            if m.rules.is_backup_copy(record) and not m.rules.is_asked(record):
+            if m.demand.is_backup_copy(record) and not m.demand.is_asked(record):
                 continue  # Backup holders are chosen by the rescan that follows once membership has settled.
-            if m.rules.wants_now(record, now):
+            if m.wants.wants_now(record, now):
                 out += m.transfer.want(record, now)
         return out
 
@@ -208,7 +208,7 @@ class PeerCore:
         """Download a verified earlier version and keep it, unless this node has removed it before."""
         m = self.machines
         out: Out = []
-        if m.earlier.wants(record) and m.rules.may_receive(record):
+        if m.earlier.wants(record) and m.demand.may_receive(record):
             out += m.earlier.fetch(record, now)
         return finish(m, out, now)
 
@@ -242,7 +242,7 @@ class PeerCore:
         out += m.backups.disk_measured(now)
         for record in m.growing.disk_measured():
             out += m.flags.forget_eviction(record.key)
-            if m.rules.wants_now(record, now):
+            if m.wants.wants_now(record, now):
                 out += m.transfer.want(record, now)
         if new_disk is not None and old_disk is not None:
             freed_bytes = new_disk.free - old_disk.free
@@ -328,7 +328,7 @@ class PeerCore:
         """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""
         m = self.machines
         out = m.announcing.notify_all(record.key)
-        out += m.placement.offer_to_skipped(record, copies, tried)
+        out += m.offering.offer_to_skipped(record, copies, tried)
         return finish(m, out, now)
 
     def bucket_done(self, ticket: int, result: Result, now: float) -> list[Effect]:

@@ -2,12 +2,16 @@
 
 Each state machine handles one subject. It receives the machines that it queries in its constructor, and
 returns effects for the driver and notices for other machines. All of a peer's state is reachable from here.
+
+They are built in layers, each from those before it. Where two machines query each other, the earlier one gets
+a callback, and a comment says why the later one cannot come first. Some constructors draw random numbers, so
+a change of their order changes every simulated run.
 """
 
-from functools import lru_cache, partial
+from functools import lru_cache
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sets import JOINED, JSONL_GAMES, NDJSON_GAMES, SETS, folders_of
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
@@ -16,7 +20,11 @@ from ringgossip.identity.member import MemberState
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol import flag_rows
+from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.bucket import BucketMachine
+from ringgossip.protocol.bucket.contents import Contents
+from ringgossip.protocol.bucket.first_read import FirstRead
+from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
@@ -45,8 +53,14 @@ from ringgossip.protocol.membership.token_admission import TokenAdmission
 from ringgossip.protocol.peer.schedule import Schedule
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
+from ringgossip.protocol.policy.ranking import Ranking
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.spreading import Spreading
 from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
+from ringgossip.protocol.replicas.assignment.offering import Offering
+from ringgossip.protocol.replicas.assignment.rescanner import Rescanner
+from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.deleted_games.extraction import Extraction
 from ringgossip.protocol.replicas.deleted_games.hidden_deletions import HiddenDeletions
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import RedundantPredecessors
@@ -55,16 +69,18 @@ from ringgossip.protocol.replicas.history.expiry import Expiry
 from ringgossip.protocol.replicas.history.trash import Trash, disk_at_start
 from ringgossip.protocol.replicas.history.trash_queries import TrashQueries
 from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
+from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.departed_holders import DepartedHolders
 from ringgossip.protocol.replicas.holdings.ended_versions import EndedVersions
+from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.placement import Placement
 from ringgossip.protocol.replicas.holdings.relayed_receipts import RelayedReceipts
-from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.holdings.unsent_versions import UnsentVersions
-from ringgossip.protocol.replicas.redundancy.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.redundancy.backup_copies import BackupCopies
 from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions, Substitution
@@ -112,13 +128,14 @@ class Machines:
         choose: Choose | None = None,
     ) -> None:
         self.me = signer.certificate.peer_id
-        self.name = name = signer.certificate.name
+        self.name = signer.certificate.name
         self.counters: dict[str, int] = {}
         self.signer = signer
         self.settings = settings
         self.boot = boot
         self.nonce = nonce
         self.started_at = now
+        self._rng = rng
         self.was_caught_up = False  # whether a request has seen our catalog agree with a member's
         self.event_throttle = EventThrottle()
         self.limits_hit = LimitsHit()
@@ -127,236 +144,385 @@ class Machines:
         # Links that refused members have opened, until their first message: see `on_links`.
         self.links_on_hold: dict[LinkId, tuple[PeerId, NodeCertificate, Address]] = {}
 
-        # The catalog, local copies, and per-artifact flags.
-        self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
-        self.outline: Outline = Outline(catalog)
-        self.inventory = inventory = Inventory(on_change=lambda *change: self.quotas.held(*change))
-        self.flags = flags = PersistedFlags(restored.flags)
-
-        self.extensions = TokenExtensions(
+        self._build_records(cluster, facts, restored)
+        self._build_members(cluster, facts, seeds, restored, choose)
+        self._build_links()
+        self._build_comparisons()
+        self._build_holdings(restored)
+        self._build_assignment(choose)
+        self._build_downloads(restored)
+        self.context = Context(
+            cluster=cluster,
+            me=self.me,
+            name=self.name,
             signer=signer,
-            flags=restored.flags,
-            links=lambda: self.dialing.peers(),
+            started_at=now,
+            settings=settings,
+            rng=rng,
+            membership=self.membership,
+            breakers=self.breakers,
+            dialing=self.dialing,
+            unsent=self.unsent,
+            clock=self.clock,
+            catalog=self.catalog,
+            flags=self.flags,
+            rules=self.rules,
+            inventory=self.inventory,
+            versions=self.versions,
+            endings=self.endings,
+            replica_map=self.replica_map,
+            older_records=self.older_records,
+            placement=self.placement,
+            demand=self.demand,
+            wants=self.wants,
+            offering=self.offering,
+            serving=self.serving,
+            transfer=self.transfer,
         )
+        self._build_upkeep(restored)
+        self._build_publishing(self.context, restored)
+        self._build_removal(self.context)
+        self._build_history(self.context, restored)
+        self._build_redundancy(self.context, restored)
+        self._build_deleted_games(self.context)
+        self._build_requests(self.context, restored)
+        self.schedule = self._schedule()
+        self._restore(restored)
 
-        # Membership and policy. They depend on each other, so some callbacks are late-bound through `self`.
-        self.rules = rules = Rules(
-            settings=settings.rules,
-            timing=settings.replicas,
+    # --- the layers that `Context` has --------------------------------------------------------------
+
+    def _build_records(self, cluster: str, facts: MemberFacts, restored: Restored) -> None:
+        """Construct the catalog, and what else is kept for each artifact."""
+        self.catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
+        self.outline = Outline(self.catalog)
+        self.series = Series(self.catalog)
+        self.retirements = Retirements(self.catalog, self.settings.replicas)
+        self.flags = PersistedFlags(restored.flags)
+        self.fallbacks = Fallbacks()
+        self.ranking = Ranking(self.catalog, self.fallbacks.current)
+
+    def _build_members(
+        self,
+        cluster: str,
+        facts: MemberFacts,
+        seeds: tuple[Address, ...],
+        restored: Restored,
+        choose: Choose | None,
+    ) -> None:
+        """Construct membership, and the policy's view of the members."""
+        self.extensions = TokenExtensions(signer=self.signer, flags=restored.flags)
+        self.rules = Rules(
+            settings=self.settings.rules,
+            timing=self.settings.replicas,
             facts=facts,
             me=self.me,
-            name=name,
-            rng=rng,
-            catalog=catalog,
-            flags=flags,
+            name=self.name,
+            catalog=self.catalog,
+            ranking=self.ranking,
+            now=self.started_at,
+            disk=disk_at_start(restored),
+            # Membership starts with our metadata, which these rules compute.
             member=lambda peer: self.membership.member(peer),
             alive=lambda: self.membership.alive(),
-            held_sequence=lambda key: self.placement.held_sequence(key),
-            is_unreadable=lambda record, asked: self.shared_storage.is_unreadable(record, asked),
-            now=now,
-            disk=disk_at_start(restored),
-            visible=lambda key: self.versions.visible(key),
-            current=lambda newest: self.placement.current(newest),
-            is_downloading=lambda key: self.transfer.wanted(key) is not None,
-            is_spared=lambda peer, record: self.placement.is_spared(peer, record),
-            would_evict=lambda record: self.keep.skip_if_evictable(record),
-            is_needed=lambda record: self.needs.is_needed(record),
-            incumbents=lambda record: self.placement.incumbents(record),
-            awaited=lambda record: self.awaiting.holders(self.placement.current(record) or record),
-            keys_of=lambda peer: self.placement.keys_of(peer),
-            is_unplaced=lambda record: self.placement.is_unplaced(record),
-            may_volunteer=lambda record: self.backups.may_volunteer(record),
-            has_room=lambda record: self.backups.ask_for_room(record),
-            choose=choose,
         )
-        self.ranking = rules.ranking
-        self.membership = membership = Membership(
+        self.membership: Membership = Membership(
             cluster=cluster,
-            signer=signer,
-            facts=rules.facts(),
+            signer=self.signer,
+            facts=self.rules.facts(),
             seeds=seeds,
-            boot=boot,
-            nonce=nonce,
-            settings=settings.membership,
-            gossip=settings.gossip,
-            rng=rng,
-            certificates=catalog.certificate,
-            ended=catalog.revocation,
+            boot=self.boot,
+            nonce=self.nonce,
+            settings=self.settings.membership,
+            gossip=self.settings.gossip,
+            rng=self._rng,
+            certificates=self.catalog.certificate,
+            ended=self.catalog.revocation,
             extended=self.extensions.extended,
             catalog_root=self.outline.root,
             choose=choose,
         )
+        self.audience = Audience(self.membership, self.rules)
 
-        # The state machines that open and maintain links to other peers.
-        self.breakers = breakers = Breakers(settings.breakers, rng, membership.name_of)
-        self.dialing = dialing = Dialing(
-            settings=settings.links,
+    def _build_links(self) -> None:
+        """Construct the machines that open and maintain links to other peers."""
+        self.breakers = Breakers(self.settings.breakers, self._rng, self.membership.name_of)
+        self.dialing = Dialing(
+            settings=self.settings.links,
             me=self.me,
-            rng=rng,
-            addresses=membership.addresses,
+            rng=self._rng,
+            addresses=self.membership.addresses,
+            # This queries `transfer`: downloads need links, and a download without a source hastens a dial.
             held_until=self._not_dialled_until,
-            tried=lambda peer, now: breakers.tried(peer, BY_DIALLING, now),
+            # `Dialing` also runs without breakers, in simulations of membership alone.
+            tried=lambda peer, now: self.breakers.tried(peer, BY_DIALLING, now),
         )
         self.overlay = Overlay(
-            settings=settings.links,
+            settings=self.settings.links,
             me=self.me,
-            rng=rng,
-            alive=membership.alive,
-            linked=dialing.linked,
-            now=now,
-            boot=boot,
-            is_inside=rules.is_inside,
+            rng=self._rng,
+            alive=self.membership.alive,
+            linked=self.dialing.linked,
+            now=self.started_at,
+            boot=self.boot,
+            is_inside=self.rules.is_inside,
         )
-        unsent = self.unsent = Unsent(dialing.linked)
-        self.reachability = Reachability(me=self.me, membership=membership, dialing=dialing, rng=rng)
-        self.clock = ClusterClock(signer.certificate.grant is None, membership, dialing)
+        self.unsent = Unsent(self.dialing.linked)
+        self.reachability = Reachability(
+            me=self.me, membership=self.membership, dialing=self.dialing, rng=self._rng
+        )
+        is_enrolled = self.signer.certificate.grant is None
+        self.clock = ClusterClock(is_enrolled, self.membership, self.dialing)
 
-        # Local and remote copies.
-        self.serving = serving = Serving(
-            settings=settings.upload,
-            inventory=inventory,
-            rng=rng,
-            now=now,
-            limit_of=lambda peer: rules.limit_of(peer).rate,
-            weight_of=rules.weights.partner,
-            budget=settings.rules.budget,
-            spent=restored.spent,
-            rate=settings.rules.bandwidth.send_bytes_per_second,
-            reader_of=self._reader_on_link,
-            accepts_planes=rules.accepts_planes,
-            is_wanted_by=rules.is_wanted_by,
-            is_lasting=rules.is_lasting,
-            is_inside=rules.is_inside,
-            is_outside=rules.is_outside,
-            has_late_holders=lambda record: self.announcing.has_late_holders(record),
-            lag=membership.lag,
-        )
-        self.forwarding = Forwarding(settings.rules.forward, now)
-        self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
-        self.endings = EndedVersions(catalog, flags, versions, self._has_compared)
-        self.replica_map = replica_map = ReplicaMap(
-            inventory,
-            rng,
-            settings.replicas.compare_interval,
-            is_ahead=lambda record: self.batches.is_ahead_of_holdings(record),
-        )
-        self.placement = placement = Placement(
-            name=name,
-            catalog=catalog,
-            membership=membership,
-            dialing=dialing,
-            unsent=unsent,
-            rules=rules,
-            versions=versions,
-            replica_map=replica_map,
-            rng=rng,
-            older=lambda key: self.older_versions.known(key).values(),
-        )
-        self.quotas = Quotas(rules, versions.replaced_by)
-        self.pending_fetches = PendingFetches(placement.bucket)
-        self.transfer = transfer = Transfer(
-            settings=settings.download,
-            me=self.me,
-            inventory=inventory,
-            rules=rules,
-            breakers=breakers,
-            rng=rng,
-            holders=placement.sources,
-            finalising=lambda record: self.clean_ups.finalising(record),
-            name_of=membership.name_of,
-            suspected=membership.suspected,
-            now=now,
-            tries=flag_rows.failed_tries(restored.flags),
-            alive=lambda peer: peer in membership.alive(),
-            confirmed=replica_map.has_copy,
-            wanters=lambda record: self.audience.wanters(record),
-            quotas=self.quotas,
-            substitute=Substitution(catalog, flags, versions, placement).substitute,
-            is_requested=lambda record: self.older_versions.is_fetching(record),
-            bucket=self.pending_fetches,
-            lag=membership.lag,
-        )
-        self.context = Context(
-            cluster, self.me, name, signer, now, settings, rng,
-            membership, breakers, dialing, unsent, self.clock,
-            catalog, flags, rules,
-            inventory, versions, self.endings, replica_map, placement, serving, transfer,
-        )  # fmt: skip
-        self._build_catalog(self.context, restored)
-        self._build_replicas(self.context, restored)
-        self._build_requests(self.context, restored)
-        self._build_upkeep(self.context, restored)
-        self.schedule = self._schedule()
-        self._restore(restored)
-
-    def _build_catalog(self, context: Context, restored: Restored) -> None:
-        """Construct the machines that spread and publish records."""
-        self.rumors = Rumors(
-            settings=self.settings.rumors,
-            rng=context.rng,
-            partners=self.rules.partners,
-            route=self._route,
-            members=lambda: len(self.membership.alive()),
-            knows=self.knows_set,
-            set_of=self.catalog.set_of,
+    def _build_comparisons(self) -> None:
+        """Construct the machines that bring other nodes' records into the catalog."""
+        self.admission = Admission(
+            self.catalog,
+            # The machines that wait for an outdated record all build on the admitted ones.
+            is_awaited=lambda record: (
+                self.older_versions.awaits(record)
+                or self.earlier.awaits(record)
+                or self.authorship.has_passed(record)
+            ),
         )
         self.anti_entropy = AntiEntropy(
             settings=self.settings.anti_entropy,
             catalog=self.catalog,
-            rng=context.rng,
+            rng=self._rng,
             now=self.started_at,
             shared=self._shared_sets,
-            unverified=lambda: self.admission.waiting(),
+            unverified=self.admission.waiting,
             outline=self.outline,
         )
-        self.audience: Audience = Audience(context)
-        self.retirements = Retirements(self.catalog, self.settings.replicas)
-        self.announcing = Announcing(context, audience=self.audience, knows_set=self.knows_set)
-        self.batches: Batches = Batches(
-            context,
-            audience=self.audience,
-            outline=self.outline,
-            knows_set=self.knows_set,
-            unverified=lambda: self.admission.waiting(),
-            recount=lambda record, now: self.survivors.copy_dropped(entry_of(record), now),
+        self.bucket_access = Access(self._rng)
+        self.first_read = FirstRead(rules=self.rules, access=self.bucket_access)
+
+    def _build_holdings(self, restored: Restored) -> None:
+        """Construct the tables of our copies and those of others, and the uploads from ours."""
+        # Quotas count every held version, and ask `versions` what a download would replace.
+        self.inventory = Inventory(on_change=lambda record, is_held: self.quotas.held(record, is_held))
+        self.serving = Serving(
+            settings=self.settings.upload,
+            inventory=self.inventory,
+            rng=self._rng,
+            now=self.started_at,
+            limit_of=self.rules.rate_limit_of,
+            weight_of=self.rules.weights.partner,
+            budget=self.settings.rules.budget,
+            spent=restored.spent,
+            rate=self.settings.rules.bandwidth.send_bytes_per_second,
+            reader_of=self._reader_on_link,
+            accepts_planes=self.rules.accepts_planes,
+            is_wanted_by=self.rules.is_wanted_by,
+            is_lasting=self.rules.is_lasting,
+            is_inside=self.rules.is_inside,
+            is_outside=self.rules.is_outside,
+            lag=self.membership.lag,
+            # `announcing` needs the held versions, which in turn stay while they are being served.
+            has_late_holders=lambda record: self.announcing.has_late_holders(record),
         )
-        self.older_versions: OlderVersionLookup = OlderVersionLookup(context, self.placement.bucket)
-        self.admission = Admission(
-            self.catalog,
-            lambda one: (
-                self.older_versions.awaits(one) or self.earlier.awaits(one) or self.authorship.has_passed(one)
-            ),
+        self.forwarding = Forwarding(self.settings.rules.forward, self.started_at)
+        self.versions = Versions(self.inventory, self.serving.is_pulled, restored.store)
+        self.quotas: Quotas = Quotas(self.rules, self.versions.replaced_by)
+        self.endings = EndedVersions(self.catalog, self.flags, self.versions, self._has_compared)
+        self.replica_map = ReplicaMap(
+            self.inventory,
+            self._rng,
+            self.settings.replicas.compare_interval,
+            # `batches` uses this map, and knows which of its records precede their authors' announcements.
+            is_ahead=lambda record: self.batches.is_ahead_of_holdings(record),
         )
-        self.authorship = Authorship(
+        key_holders = KeyHolders(
+            self.membership,
+            # `wants` needs placement, which counts the bucket's copy only while a member has its keys.
+            wanting_of=lambda peer, record, asked: self.wants.wanting_of(peer, record, asked),
+        )
+        bucket_contents = Contents(self.catalog, key_holders)
+        self.older_records = OlderRecords(self.catalog, self.versions, self.replica_map, bucket_contents)
+        self.placement = Placement(
+            name=self.name,
+            catalog=self.catalog,
+            membership=self.membership,
+            dialing=self.dialing,
+            rules=self.rules,
+            versions=self.versions,
+            replica_map=self.replica_map,
+            older_records=self.older_records,
+            fallbacks=self.fallbacks,
+            bucket=bucket_contents,
+        )
+        self.awaiting = AbsentHolders(
+            membership=self.membership,
+            dialing=self.dialing,
+            clock=self.clock,
+            rules=self.rules,
+            inventory=self.inventory,
+            versions=self.versions,
+            replica_map=self.replica_map,
+            placement=self.placement,
+            settings=self.settings.routine,
+            now=self.started_at,
+        )
+
+    def _build_assignment(self, choose: Choose | None) -> None:
+        """Construct the machines that decide which node gets a version."""
+        self.demand = LocalDemand(
+            rules=self.rules,
+            flags=self.flags,
+            versions=self.versions,
+            # The room depends on the running downloads, which this object ranks.
+            room_for_backup=lambda record: self.backups.ask_for_room(record),
+        )
+        self.wants: Wants = Wants(
+            rules=self.rules,
+            membership=self.membership,
+            flags=self.flags,
+            versions=self.versions,
+            placement=self.placement,
+            demand=self.demand,
+            absent_holders=self.awaiting,
+            # `shared_storage` looks up the versions that we want; if that fails, we want our own copy.
+            is_unreadable=lambda record, asked: self.shared_storage.is_unreadable(record, asked),
+            # `keep` cancels the downloads that we no longer want, so it needs both `wants` and `transfer`.
+            would_evict=lambda record: self.keep.skip_if_evictable(record),
+            # `backups` needs the chosen holders, to remove a copy for which we are no longer chosen.
+            may_volunteer=lambda record: self.backups.may_volunteer(record),
+        )
+        self.offering = Offering(
+            membership=self.membership,
+            dialing=self.dialing,
+            unsent=self.unsent,
+            rules=self.rules,
+            placement=self.placement,
+            wants=self.wants,
+            rng=self._rng,
+        )
+        self.spreading = Spreading(
+            self.rules,
+            holders=self.wants.holders,
+            member=self.membership.member,
+            alive=self.membership.alive,
+            rng=self._rng,
+            choose=choose,
+        )
+
+    def _build_downloads(self, restored: Restored) -> None:
+        """Construct the machine that downloads, from peers or from the bucket."""
+        self.pending_fetches = PendingFetches(self.placement.bucket)
+        self.transfer = Transfer(
+            settings=self.settings.download,
+            me=self.me,
+            inventory=self.inventory,
+            rules=self.rules,
+            demand=self.demand,
+            breakers=self.breakers,
+            quotas=self.quotas,
+            rng=self._rng,
+            holders=self.placement.sources,
+            name_of=self.membership.name_of,
+            suspected=self.membership.suspected,
+            now=self.started_at,
+            tries=flag_rows.failed_tries(restored.flags),
+            alive=self.membership.is_live,
+            confirmed=self.replica_map.has_copy,
+            pullers=self.wants.pullers,
+            wanters=self.audience.wanters,
+            substitute=Substitution(self.catalog, self.flags, self.versions, self.fallbacks).substitute,
+            bucket=self.pending_fetches,
+            lag=self.membership.lag,
+            # Whether the replaced version stays depends on the guard and on repair, which need downloads.
+            finalising=lambda record: self.clean_ups.finalising(record),
+            # `older_versions` starts the downloads of exact versions, which must not move on to a later one.
+            is_requested=lambda record: self.older_versions.is_fetching(record),
+        )
+
+    # --- the layers above it ------------------------------------------------------------------------
+
+    def _build_upkeep(self, restored: Restored) -> None:
+        """Construct the machines that keep gossip keys and known members across restarts."""
+        self.key_rotation = KeyRotation(
+            signer=self.signer,
+            kept=restored.keys,
+            links=self.dialing.peers,
+            hears=self._hears_keys,
+            now=self.started_at,
+        )
+
+        self.remembered = RememberedMembers(
+            membership=self.membership,
+            is_revoked=self._is_revoked,
+            wall=self.clock.wall,
+            flags=restored.flags,
+            now=self.started_at,
+        )
+
+    def _build_publishing(self, context: Context, restored: Restored) -> None:
+        """Construct the machines that sign and spread records."""
+        self.rumors = Rumors(
+            settings=self.settings.rumors,
+            rng=self._rng,
+            partners=self.spreading.partners,
+            route=self._route,
+            members=self.membership.live_count,
+            knows=self.knows_set,
+            set_of=self.catalog.set_of,
+        )
+        self.announcing: Announcing = Announcing(context, audience=self.audience, knows_set=self.knows_set)
+        self.authorship: Authorship = Authorship(
             context,
             store=restored.store,
             fresh=restored.fresh,
-            persisting=lambda record: self.clean_ups.persisting(record),
-            with_terms=lambda draft: self.retention_rules.applied(draft),
-            is_reading=lambda kind, name, now: self.bucket.is_reading(kind, name, now),
+            is_reading=self.first_read.is_reading,
             has_token_expired=self._has_token_expired,
             may_be_routine=self.announcing.may_be_routine,
+            # Whether our previous version stays depends on extraction, which publishes too.
+            persisting=lambda record: self.clean_ups.persisting(record),
+            # `retention_rules` gives each draft its lifetime, and later publishes its end.
+            with_terms=lambda draft: self.retention_rules.applied(draft),
         )
+        self.retention_rules: RetentionRules = RetentionRules(
+            context,
+            series=self.series,
+            authorship=self.authorship,
+        )
+        self.unsent_versions = UnsentVersions(context, self.remembered)
 
-    def _build_replicas(self, context: Context, restored: Restored) -> None:
-        """Construct the machines that repair, retain and verify copies, and the bucket."""
-        self.awaiting: AbsentHolders = AbsentHolders(context)
-        self.departed = DepartedHolders(context)
-        self.shared_storage = SharedStorage(context)
-        self.growing = GrowingFiles(context)
-        self.keep = KeepRules(context, self.growing)
+    def _build_removal(self, context: Context) -> None:
+        """Construct the machines that know what readers need, and those that remove other copies."""
+        self.older_versions: OlderVersionLookup = OlderVersionLookup(context)
+        self.shared_storage: SharedStorage = SharedStorage(context)
         self.last_checkpoints = LastCheckpoints(context)
-        self.guard: Guard = Guard(
+        self.choice = Choice(
+            context,
+            older_versions=self.older_versions,
+            shared_storage=self.shared_storage,
+            last_checkpoints=self.last_checkpoints,
+            first_read=self.first_read,
+        )
+        self.growing = GrowingFiles(context)
+        self.needs = DeliveryNeeds(context, self.choice, self.growing)
+        self.keep: KeepRules = KeepRules(context, self.growing)
+        self.guard = Guard(
             context,
             last_checkpoints=self.last_checkpoints,
+            authorship=self.authorship,
+            choice=self.choice,
+            # `extraction` needs the next version to stay, and removes the old one through this guard.
             needs_successor=lambda key: self.extraction.needs_successor(key),
-            is_set_aside=lambda key: self.undo.is_set_aside(key),
-            is_undelivered=lambda record: self.needs.is_needed(record),
-            is_being_signed=lambda record: self.authorship.is_signing_content_of(record),
-            is_readable=lambda record: self.choice.readable(record) == record,
         )
-        self.undo: UndoCopies = UndoCopies(context, guard=self.guard, keep=self.keep)
-        self.trash: Trash = Trash(context, restored.disk)
+        self.rebalancing = Rebalancing(context)
+        self.eviction = Eviction(
+            context,
+            keep=self.keep,
+            guard=self.guard,
+            rebalancing=self.rebalancing,
+            growing=self.growing,
+        )
+        self.verification = OffloadVerification(context, self.eviction)
+
+    def _build_history(self, context: Context, restored: Restored) -> None:
+        """Construct the machines for expired, overwritten and deleted files."""
+        self.undo = UndoCopies(context, guard=self.guard, keep=self.keep)
+        self.trash = Trash(context, restored.disk)
         self.recall = TrashQueries(context, self.trash)
         self.expiry = Expiry(
             context,
@@ -365,14 +531,61 @@ class Machines:
             undo=self.undo,
             caught_up=self._has_compared,
         )
-        self.predecessors = RedundantPredecessors(context, self.guard)
         self.stragglers = ExpiredDownloads(
             self.catalog, self.transfer, self.last_checkpoints, self.placement.save_of
         )
-        self.series = Series(self.catalog)
-        self.retention_rules: RetentionRules = RetentionRules(
-            context, series=self.series, authorship=self.authorship
+
+    def _build_redundancy(self, context: Context, restored: Restored) -> None:
+        """Construct the machines that follow the holders and keep enough copies, also in the bucket."""
+        self.rescanner = Rescanner(context)
+        self.departed = DepartedHolders(context)
+        self.relaying = RelayedReceipts(context, self.valid_certificate)
+        self.backups: BackupCopies = BackupCopies(context, guard=self.guard, eviction=self.eviction)
+        self.earlier: OlderVersionRepair = OlderVersionRepair(
+            context,
+            older_versions=self.older_versions,
+            guard=self.guard,
+            eviction=self.eviction,
+            absent_holders=self.awaiting,
+            flags=restored.flags,
         )
+        self.repair = Repair(context, due_at_backups=self.announcing.due_at_backups)
+        self.survivors = LostVersions(context, self.older_versions, self.repair, self.earlier)
+        self.batches: Batches = Batches(
+            context,
+            audience=self.audience,
+            outline=self.outline,
+            knows_set=self.knows_set,
+            unverified=self.admission.waiting,
+            lost_versions=self.survivors,
+        )
+        self.bucket = BucketMachine(
+            context,
+            self.settings.rules.bucket,
+            self.pending_fetches,
+            self.older_versions,
+            self.earlier,
+            access=self.bucket_access,
+            first_read=self.first_read,
+            orders=self._orders,
+            is_held=self.survivors.is_held_by_member,
+            is_caught_up=self._has_compared_or_has_no_seeds,
+        )
+        self.drain = Drain(
+            context,
+            guard=self.guard,
+            older_versions=self.older_versions,
+            repair=self.repair,
+            unsent=self.unsent_versions,
+            is_uploading=self.bucket.uploads.is_uploading,
+        )
+        self.archiving = Archiving(
+            self.catalog, is_needed=self._is_record_needed, is_busy=self._is_artifact_busy
+        )
+
+    def _build_deleted_games(self, context: Context) -> None:
+        """Construct the machines that keep the games which a program has deleted."""
+        self.predecessors = RedundantPredecessors(context, self.guard)
         self.extraction: Extraction = Extraction(
             context,
             guard=self.guard,
@@ -383,74 +596,14 @@ class Machines:
         self.clean_ups: HiddenDeletions = HiddenDeletions(
             context,
             extraction=self.extraction,
-            is_quota_short=self.quotas.is_short,
-            is_sent=lambda key, sequence: self.unsent_versions.is_sent(key, sequence),
-            hand_over=lambda record: self.earlier.hand_over(record),
-        )
-        self.rebalancing = Rebalancing(context)
-        self.eviction = Eviction(
-            context, keep=self.keep, guard=self.guard, rebalancing=self.rebalancing, growing=self.growing
-        )
-        self.backups: BackupCopies = BackupCopies(context, guard=self.guard, eviction=self.eviction)
-        self.earlier: OlderVersionRepair = OlderVersionRepair(
-            context,
-            older_versions=self.older_versions,
-            guard=self.guard,
-            eviction=self.eviction,
-            awaiting=self.awaiting,
-            flags=restored.flags,
-        )
-        self.repair = Repair(context, due_at_backups=self.announcing.due_at_backups)
-        self.unsent_versions: UnsentVersions = UnsentVersions(
-            context, lambda: not self.remembered.all_failed()
-        )
-        self.drain = Drain(
-            context,
-            guard=self.guard,
-            older_versions=self.older_versions,
-            repair=self.repair,
-            unsent=self.unsent_versions,
-            is_uploading=lambda: self.bucket.uploads.is_uploading(),
-        )
-        self.verification = OffloadVerification(context, self.eviction)
-        self.survivors = LostVersions(context, self.older_versions, self.repair, self.earlier)
-        self.relaying = RelayedReceipts(
-            context,
-            self.valid_certificate,
-            lambda holder: self.replica_map.booked(holder, partial(self.catalog.is_by, self.name)),
-            lambda: self.replica_map.counted(self.catalog.authored(self.name).keys()),
-        )
-
-        self.bucket: BucketMachine = BucketMachine(
-            context,
-            self.settings.rules.bucket,
-            self.pending_fetches,
-            self.older_versions,
-            self.earlier,
-            orders=self._orders,
-            is_held=self.survivors.is_held_by_member,
-            is_caught_up=lambda: self.anti_entropy.exchanges > 0 or not self.membership.seeds(),
-        )
-        self.archiving = Archiving(
-            self.catalog,
-            is_needed=lambda record: (
-                bool(self.versions.claims(record.key)) or self.bucket.uploads.awaits_end(record)
-            ),
-            is_busy=lambda key: self.authorship.is_busy(key) or self.stragglers.is_finishing(key),
+            quotas=self.quotas,
+            unsent_versions=self.unsent_versions,
+            hand_over=self.earlier.hand_over,
         )
 
     def _build_requests(self, context: Context, restored: Restored) -> None:
         """Construct the machines that answer users and other nodes."""
         self.tasks = Tasks()
-        self.choice = Choice(
-            context,
-            older_versions=self.older_versions,
-            shared_storage=self.shared_storage,
-            last_checkpoints=self.last_checkpoints,
-            undo=self.undo,
-            is_reading=self.bucket.is_reading,
-        )
-        self.needs: DeliveryNeeds = DeliveryNeeds(context, self.choice, self.growing)
         self.explainer = Explainer(context, self.shared_storage, self.guard, self.awaiting)
         self.fetching = Fetching(context, self.shared_storage)
         self.pending_offers = PendingOffers(restored.flags)
@@ -472,43 +625,54 @@ class Machines:
             at_once=self.settings.membership.joined_at_once,
         )
         self.signals = Signals(context, self.anti_entropy, self.requests)
-        self.reports = Reports(
-            context,
-            lambda: (
-                self.counters.get("chunk_bytes_received", 0),
-                self.counters.get("chunk_bytes_sent", 0),
-            ),
-        )
+        self.reports = Reports(context, self.counters)
 
-    def _build_upkeep(self, context: Context, restored: Restored) -> None:
-        """Construct the machines that keep gossip keys and known members across restarts."""
-        self.key_rotation = KeyRotation(
-            signer=self.signer,
-            kept=restored.keys,
-            links=self.dialing.peers,
-            hears=self._hears_keys,
-            now=self.started_at,
-        )
-
-        self.remembered: RememberedMembers = RememberedMembers(
-            membership=self.membership,
-            is_revoked=self._is_revoked,
-            wall=self.clock.wall,
-            flags=restored.flags,
-            now=self.started_at,
-        )
+    # --- the start ----------------------------------------------------------------------------------
 
     def _schedule(self) -> Schedule:
         """Order the state machines that have timers as they are woken. Membership runs first."""
         timed: tuple[Machine, ...] = (
-            self.breakers, self.dialing, self.overlay, self.rules, self.serving, self.replica_map,
-            self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests, self.pushes,
-            self.repair, self.eviction, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
-            self.retention_rules, self.refusal_summary, self.older_versions, self.survivors, self.bucket,
-            self.undo, self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving,
-            self.drain, self.announcing, self.batches, self.backups, self.awaiting, self.trash, self.ranking,
-            self.retirements, self.departed, self.keep,
-        )  # fmt: skip
+            self.breakers,
+            self.dialing,
+            self.overlay,
+            self.rules,
+            self.rescanner,
+            self.serving,
+            self.replica_map,
+            self.transfer,
+            self.rumors,
+            self.anti_entropy,
+            self.authorship,
+            self.requests,
+            self.pushes,
+            self.repair,
+            self.eviction,
+            self.relaying,
+            self.shared_storage,
+            self.key_rotation,
+            self.expiry,
+            self.retention_rules,
+            self.refusal_summary,
+            self.older_versions,
+            self.survivors,
+            self.bucket,
+            self.undo,
+            self.remembered,
+            self.predecessors,
+            self.stragglers,
+            self.earlier,
+            self.archiving,
+            self.drain,
+            self.announcing,
+            self.batches,
+            self.backups,
+            self.awaiting,
+            self.trash,
+            self.ranking,
+            self.retirements,
+            self.departed,
+            self.keep,
+        )
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(
             membership=self.membership,
@@ -531,8 +695,9 @@ class Machines:
             self.catalog.admit(record)
         holdings = self.trash.restore(restored.holdings, restored.flags)
         self.versions.restore(holdings, restored.history)
-        for own in (one for one in self.versions.all_visible() if one.origin == self.name):
-            self.unsent_versions.published(own, self.context.started_at)
+        for record in self.versions.all_visible():
+            if record.origin == self.name:
+                self.unsent_versions.published(record, self.started_at)
         self.replica_map.restore()
         self.expiry.restore(restored.flags)
         self.undo.restore(restored.flags)
@@ -544,7 +709,7 @@ class Machines:
         self.keep.restore(restored.flags, holdings)
         self.membership.catalog_changed()
         for key, sequence, priority in self.flags.asked():
-            self.rules.ask(key, sequence, priority)
+            self.demand.ask(key, sequence, priority)
 
     def count(self, name: str, amount: int = 1) -> None:
         """Add to a counter."""
@@ -555,6 +720,17 @@ class Machines:
     def _has_compared(self) -> bool:
         """Return whether our catalog has been compared with a member's since the start."""
         return self.anti_entropy.exchanges > 0
+
+    def _has_compared_or_has_no_seeds(self) -> bool:
+        return self._has_compared() or not self.membership.seeds()
+
+    def _is_record_needed(self, record: Record) -> bool:
+        """Return whether we hold a version of an ended artifact, or its end has yet to reach the bucket."""
+        return bool(self.versions.claims(record.key)) or self.bucket.uploads.awaits_end(record)
+
+    def _is_artifact_busy(self, key: ArtifactKey) -> bool:
+        """Return whether we are publishing an artifact, or finishing its download after its expiry."""
+        return self.authorship.is_busy(key) or self.stragglers.is_finishing(key)
 
     def knows_catalog(self) -> bool:
         """Return whether we have read the bucket or, without one, another member's catalog."""
@@ -571,7 +747,9 @@ class Machines:
     def valid_certificate(self, peer: PeerId) -> NodeCertificate | None:
         """Return the certificate of a peer, unless it is unknown or revoked."""
         certificate = self.catalog.certificate(peer)
-        return None if certificate is None or self.catalog.revocation(certificate) else certificate
+        if certificate is None or self.catalog.revocation(certificate):
+            return None
+        return certificate
 
     def _is_revoked(self, peer: PeerId) -> bool:
         certificate = self.catalog.certificate(peer)
@@ -579,11 +757,17 @@ class Machines:
 
     def _reader_on_link(self, peer: PeerId) -> Reader | None:
         """Return what a linked peer may read: nothing, should its certificate be unknown."""
-        return self.rules.reader(peer) if self.catalog.certificate(peer) else Reader("", reads=())
+        if self.catalog.certificate(peer) is None:
+            return Reader("", reads=())
+        return self.rules.reader(peer)
 
     def _orders(self) -> list[bytes]:
         """Return the orders that end or extend credentials. Those that rotate the gossip key are secret."""
-        ending = [one.der for one in self.catalog.certificates() if one.retires or one.generation > 1]
+        ending = [
+            certificate.der
+            for certificate in self.catalog.certificates()
+            if certificate.retires or certificate.generation > 1
+        ]
         return [*ending, *self.extensions.orders()]
 
     def _shared_sets(self, peer: PeerId) -> list[str]:
@@ -616,7 +800,9 @@ class Machines:
         if now < until and self._is_awaited(peer):
             longest = self.settings.links.longest_retry
             until = self.breakers.held_until(peer, BY_DIALLING, now, longest)
-        return until if now < until and self.is_alive(peer) else now
+        if now < until and self.is_alive(peer):
+            return until
+        return now
 
     def _is_receiving(self, node: str, key: ArtifactKey, since: float) -> bool:
         """Return whether a node is downloading some version of an artifact, and got chunks from us lately."""
@@ -630,9 +816,10 @@ class Machines:
 
     def _is_awaited(self, peer: PeerId) -> bool:
         """Return whether the peer holds a version that we want and that no linked peer can serve."""
-        return self.transfer.unserved.awaits(self.membership.name_of(peer)) or any(
-            not pull.holders and peer in self.placement.sources(pull.record) for pull in self.transfer.pulls()
-        )
+        if self.transfer.unserved.awaits(self.membership.name_of(peer)):
+            return True
+        without_source = (pull.record for pull in self.transfer.pulls() if not pull.holders)
+        return any(peer in self.placement.sources(record) for record in without_source)
 
 
 @lru_cache(maxsize=64)  # members have few distinct sets of abilities

@@ -110,7 +110,7 @@ def apply_extensions(
     m: Machines, orders: Iterable[bytes], sender: PeerId | None, now: float
 ) -> tuple[Out, str]:
     """Apply orders that extend tokens. Return the effects, and what is wrong with an order, if any."""
-    out, fault = m.extensions.received(orders, sender)
+    out, fault = m.extensions.received(orders, sender, m.dialing.peers())
     if out:
         m.bucket.discovery.orders_changed(now)
         out += m.membership.credentials_changed(now)

@@ -78,7 +78,7 @@ def on_copy_found(m: Machines, record: Record, now: float) -> Out:
     out = on_copy_added(m, record, now)
     out += m.transfer.unwant(record.key, now)
     newest = m.catalog.get(record.key)
-    if newest is not None and newest != record and m.rules.wants_now(newest, now):
+    if newest is not None and newest != record and m.wants.wants_now(newest, now):
         out += m.transfer.want(newest, now)
     return out
 
@@ -99,7 +99,7 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
        of these calls depends on another.
     4. For our own new version, start replication. Repair ignores a version that is not visible yet.
     """
-    is_asked = m.rules.is_asked(record)  # Then a caller on any node may be waiting for this copy.
+    is_asked = m.demand.is_asked(record)  # Then a caller on any node may be waiting for this copy.
     # These three only stop waiting for the version, and could also come later.
     m.older_versions.arrived(record, now)
     m.earlier.arrived(record, now)
@@ -174,7 +174,7 @@ def update_indexes(m: Machines, key: ArtifactKey, now: float) -> None:
     m.keep.changed(key, now)
     newest = m.catalog.in_memory(key.hash)
     if newest is not None:
-        m.rules.copies_changed(newest)
+        m.rescanner.on_copies_changed(newest)
 
 
 def _peers_to_notify(
@@ -210,16 +210,16 @@ def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: 
     if record.origin == m.name:
         out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
     if deleted:
-        m.rules.forget(record.key)
+        m.demand.forget(record.key)
         out += m.flags.evict(record)
     elif record.origin == m.name:
         # An author wants its own version back, whatever its role.
-        m.rules.ask(record.key, record.sequence, "high")
+        m.demand.ask(record.key, record.sequence, "high")
     newest = m.catalog.get(record.key)
     if newest is None:
         return out
     is_current = m.placement.current(newest) == record
-    if is_current and m.rules.wanting(newest):
+    if is_current and m.wants.wanting(newest):
         out += m.transfer.want(record, now)
     return out
 
@@ -245,7 +245,7 @@ def remove(m: Machines, removal: RemoveCopy, now: float) -> Out:
     goes_into_trash = belongs_in_trash and m.trash.takes(record)
     # A move into the trash is reported only if it takes the file away from readers. They already do not get
     # an outranked copy, or one that its author has deleted and that is set aside here for `rollback`.
-    was_delivered = was_visible and not is_outranked and not m.undo.is_set_aside(record.key)
+    was_delivered = was_visible and not is_outranked and not m.endings.is_set_aside(record.key)
 
     out = _stop_holding(m, removal, now, was_visible=was_visible)
     if goes_into_trash:
@@ -267,7 +267,7 @@ def _stop_holding(m: Machines, removal: RemoveCopy, now: float, *, was_visible: 
     m.versions.lost(record, let_go=True)
     out: Out = []
     if was_visible:
-        m.rules.forget(record.key)
+        m.demand.forget(record.key)
         m.backups.removed(removal, now)
         may_return = removal.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
         if not may_return and not m.catalog.is_unlisted(record.key):
@@ -307,7 +307,7 @@ def on_copy_dropped(m: Machines, record: Record, now: float) -> Out:
     out = m.replica_map.dropped(record, at_once, now, soon)
     out += m.serving.root_lost(record.root, now)
     out += m.keep.gone(record)
-    if m.undo.is_set_aside(record.key) and remaining is None:
+    if m.endings.is_set_aside(record.key) and remaining is None:
         out += m.undo.forget(record.key)
         # A model's sidecars, the small files that accompany it, stay as long as the model is here. Now that
         # it is gone, schedule the sweep that removes expired copies.
@@ -432,19 +432,19 @@ def _on_remote_copy_dropped(m: Machines, entry: bytes, now: float) -> None:
     if newest is not None:
         m.backups.holders_changed(newest, now)
         m.repair.holders_changed(newest.key)
-        m.rules.copies_changed(newest)
+        m.rescanner.on_copies_changed(newest)
 
 
 def _on_remote_copy_added(m: Machines, newest: Record, holder: PeerId, now: float) -> Out:
     """Notify the state machines that count copies that `holder` has some version of this artifact."""
     key = newest.key
     out = m.survivors.copy_found(key, now)
-    m.rules.copies_changed(newest)
+    m.rescanner.on_copies_changed(newest)
     m.eviction.holders_changed(key)
     # We are a spot instance that would hold a growing file only as a backup, and a non-ephemeral node
     # has it now. Cancel our download, unless it was requested or we want it for another reason.
     if m.placement.is_spared(m.me, newest):
-        is_still_wanted = m.rules.is_asked(newest) or bool(m.rules.wanting(newest))
+        is_still_wanted = m.demand.is_asked(newest) or bool(m.wants.wanting(newest))
         if not is_still_wanted:
             out += m.transfer.unwant(key, now)
     out += m.transfer.copy_confirmed(key, holder, now)
@@ -475,7 +475,7 @@ def on_older_version_offered(
     if newest is None:
         return []
     refusal = m.fetching.refusal(m.me, newest)
-    if not refusal and not m.rules.has_room_for(record):
+    if not refusal and not m.demand.has_room_for(record):
         refusal = "disk"
     is_only_for_collector = not offer.needed and m.rules.settings.collects and m.earlier.wants(record)
     if not refusal and is_only_for_collector:
@@ -511,11 +511,11 @@ def _on_offer_refused(m: Machines, entry: bytes, peer: PeerId, code: str, now: f
         return []
     m.repair.refused(newest.key, peer)
     if code == "disk":
-        m.placement.had_no_room(newest.key, peer)
+        m.offering.had_no_room(newest.key, peer)
     if code.startswith(("failed:", "not_wanted")):
         return []
     out: Out = []
-    for effect in m.rules.refusal_heard(peer, newest.kind, code):
+    for effect in m.spreading.refusal_heard(peer, newest.kind, code):
         if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
             out += m.event_throttle.tell(f"{peer.hex()} {newest.kind}", effect.event, now)
     return out

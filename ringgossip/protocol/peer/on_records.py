@@ -199,7 +199,7 @@ def on_record_admitted(
 
 def _on_record_replaced(m: Machines, record: Record, before: Record, now: float) -> Out:
     """Update what we keep about an artifact's previous record, and about our copy of it."""
-    m.older_versions.replaced(before, record)
+    m.older_records.replaced(before, record)
     out = m.undo.forget(record.key)
     if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
         out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
@@ -269,7 +269,7 @@ def _on_version_listed(
     out = m.ranking.changed(record, now)
     out += _report_conflict(m, record)
     out += _report_author_change(m, record, before)
-    if m.rules.wants_now(record, now):
+    if m.wants.wants_now(record, now):
         out += m.transfer.want(record, now)
     out += m.offers.entered(record, now)
     out += m.requests.entered(record, now)
@@ -315,7 +315,7 @@ def _report_author_change(m: Machines, record: Record, before: Record | None) ->
     latest = others[0]
     if latest.root == record.root:
         return []  # Readers notice no change.
-    if m.authorship.is_blind and not m.placement.held_sequence(latest.key):
+    if m.authorship.is_blind and not m.versions.held_sequence(latest.key):
         return []  # A newcomer does not report the cluster's past.
     if before is not None and is_older(latest, before):
         return []  # this origin's previous version was already current
@@ -365,10 +365,10 @@ def on_rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
         m.backups.end_cooldown(record.key)
     elif m.rules.census_of(record).releasing:
         m.pushes.cancel(record)  # Its targets may never fetch it now.
-    if m.rules.wants_now(record, now):
+    if m.wants.wants_now(record, now):
         out.append(WantChanged(record, wanted=True))
         return out
-    verdict = m.rules.wanting(record)
+    verdict = m.wants.wanting(record)
     if isinstance(verdict, No):
         out.append(WantChanged(record, wanted=False, code=verdict.code))
     return out
@@ -391,7 +391,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     m.expiry.check(record, now)
     m.archiving.consider(record, now)
     m.shared_storage.forget(key)
-    m.rules.forget(key)
+    m.demand.forget(key)
     on_copies.update_indexes(m, key, now)
     m.repair.gone(key)
     m.survivors.ended(key)
@@ -485,7 +485,7 @@ def _on_version_published(m: Machines, record: Record, before: Record | None, no
 def _push(m: Machines, record: Record, now: float) -> Out:
     """Choose the first peers that should pull our new version, and track whether it reaches them."""
     out: Out = []
-    targets, refusals = m.rules.push_targets(record, now)
+    targets, refusals = m.spreading.push_targets(record, now)
     if record.is_routine:
         targets = [peer for peer in targets if m.announcing.is_notified(peer, record)]
     else:

@@ -119,7 +119,7 @@ class Queries(MemberQueries):
         self.is_beyond_count = m.retention_rules.is_beyond_count
         self.pointers = m.series.pointers
         self.named_paths = m.series.named_paths
-        pointing = Pointing(context, choice=m.choice, older_versions=m.older_versions)
+        pointing = Pointing(context, choice=m.choice)
         self.delivery = pointing.delivery
         self.target_slots = pointing.target_slots
         self.is_target_there = pointing.is_target_there
@@ -162,7 +162,7 @@ class Queries(MemberQueries):
         # Copies in the cluster.
         self.has_kept_versions = m.replica_map.has_kept_versions
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
-        self.is_backup_copy = m.rules.is_backup_copy
+        self.is_backup_copy = m.demand.is_backup_copy
         self.is_safe = m.placement.is_safe
         self.other_holders = m.guard.other_holders
         self.is_confirmed = m.drain.is_confirmed
@@ -190,9 +190,9 @@ class Queries(MemberQueries):
         self.first_read_warning = m.bucket.first_read_warning
 
         # Policy.
-        self.wanting = m.rules.wanting
-        self.awaits = m.rules.awaits
-        self.wanting_of = m.rules.wanting_of
+        self.wanting = m.wants.wanting
+        self.awaits = m.wants.awaits
+        self.wanting_of = m.wants.wanting_of
         self.reader_of = m.rules.reader_of
         self.full_quotas = m.quotas.full
         self.plan = m.rules.plan

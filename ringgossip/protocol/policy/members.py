@@ -168,6 +168,10 @@ class Members:
             provider = member.facts.provider or provider_of(name)
         return peer_limit(name, provider, self._settings().bandwidth)
 
+    def rate_limit_of(self, peer: PeerId) -> float | None:
+        """Return the bytes per second of `limit_of`; None if there is no limit."""
+        return self.limit_of(peer).rate
+
     def compresses(self, peer: PeerId) -> bool:
         """Return whether both this node and the member support compressed chunks."""
         member = self._member(peer)

@@ -1,18 +1,12 @@
-"""Decide again which records this node wants, in small batches, once membership has settled after a change.
+"""Collect the requests to judge records again, and delay them until membership has settled.
 
-A change of this node's own settings or disk may affect any record. A change of another member affects only:
-
-- the artifacts that it has published or holds;
-- the *unplaced* ones, which we lack and which have too few replicas. That member may have been chosen to
-  fetch one, and we may be the next in line.
-
-So a rented machine that comes and goes costs what it holds, however large the catalog is.
+When ten machines join within a minute, each would change who should hold what. One rescan after the last
+of them is enough. `replicas/assignment/rescanner.py` carries it out.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from ringgossip._base.passes import Worklist
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
@@ -24,26 +18,13 @@ _MAX_SETTLE_PERIODS = 5  # Members that keep changing postpone a rescan by at mo
 class Rescans:
     """Collects the records to judge, and hands them out in batches."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        timing: ReplicaSettings,
-        now: float,
-        *,
-        keys_of: Callable[[PeerId], Iterable[bytes]],
-        is_unplaced: Callable[[Record], bool],
-    ) -> None:
-        """`keys_of` returns the key hashes of the artifacts that a member has published or holds."""
+    def __init__(self, timing: ReplicaSettings, now: float) -> None:
         self.settled_at = now + timing.first_choice  # From then on, membership counts as stable.
         self.due = self.settled_at  # of the next batch
-        self._catalog = catalog
+        self.covers_all = True  # whether every record must be judged again
+        self.changed_members: dict[PeerId, None] = {}  # otherwise, the records that concern these
         self._timing = timing
-        self._keys_of = keys_of
-        self._is_unplaced = is_unplaced
         self._unsettled_since: float | None = now
-        self._rescan_all = True
-        self._changed_members: dict[PeerId, None] = {}
-        self._unplaced: dict[bytes, None] = {}  # key hashes
         self._queue = Worklist[bytes]()  # the key hashes for the next batches
 
     def members_changed(self, now: float, peer: PeerId | None = None) -> None:
@@ -58,9 +39,9 @@ class Rescans:
     def request(self, now: float, peer: PeerId | None = None) -> None:
         """Judge the records that concern a member, or else all, as soon as membership has settled."""
         if peer is None:
-            self._rescan_all = True
+            self.covers_all = True
         else:
-            self._changed_members[peer] = None
+            self.changed_members[peer] = None
         self.due = max(now, self.settled_at)
 
     def add(self, record: Record, now: float) -> None:
@@ -69,36 +50,15 @@ class Rescans:
         earliest = max(now, self.settled_at)
         self.due = min(self.due, earliest)
 
-    def copies_changed(self, newest: Record) -> None:
-        """Note whether an artifact is unplaced, after a change of its record or its holders."""
-        if self._is_unplaced(newest):
-            self._unplaced[newest.key.hash] = None
-        else:
-            self._unplaced.pop(newest.key.hash, None)
+    def take_batch(self, affected: Iterable[bytes], now: float) -> list[bytes]:
+        """Return the key hashes whose turn has come. Call it when a batch is `due`.
 
-    def take_batch(self, now: float) -> list[Record]:
-        """Return the records whose turn has come; none if no batch is due."""
-        if now < self.due:
-            return []
+        `affected` has the key hashes that `covers_all` and `changed_members` stand for. They join the queue.
+        """
+        self._queue.extend(affected)
+        self.covers_all = False
+        self.changed_members = {}
         self._unsettled_since = None
-        self._queue_requested()
-        batch = []
-        for key_hash in self._queue.take(self._timing.scan_batch):
-            record = self._catalog.in_memory(key_hash)
-            if record is not None:
-                batch.append(record)
-        for record in batch:
-            self.copies_changed(record)
+        batch = self._queue.take(self._timing.scan_batch)
         self.due = now + self._timing.scan_pause if self._queue else NEVER
         return batch
-
-    def _queue_requested(self) -> None:
-        """Queue the artifacts that the calls of `request` since the last batch concern."""
-        if self._rescan_all:
-            self._queue.extend(self._catalog.key_hashes())
-        elif self._changed_members:
-            self._queue.extend(self._unplaced)
-            for peer in self._changed_members:
-                self._queue.extend(self._keys_of(peer))
-        self._rescan_all = False
-        self._changed_members = {}

@@ -1,7 +1,6 @@
 """Choose the peers to push a new version to, and the partners for gossip, by their weights."""
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
 
 from ringgossip.content.record import Record
 from ringgossip.events import PushRefused
@@ -15,34 +14,18 @@ from ringgossip.protocol.policy.eligibility import (
     may_push,
     may_receive,
 )
-from ringgossip.protocol.policy.members import Members
+from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import (
     wanted_kinds,
 )
 from ringgossip.protocol.policy.weights import (
     Turns,
-    Weighing,
     is_pushed,
     push_targets,
 )
-from ringgossip.protocol.settings import RuleSettings
-from ringgossip.strategies import Plan
 
 _MAX_POOL = 64  # gossip partners are drawn by weight from at most this many members
 _RANDOM_BITS = 24  # drawn for each step of a shuffle
-
-
-class _Policy(Protocol):
-    """What `Spreading` reads of `Rules`."""
-
-    me: PeerId
-    settings: RuleSettings
-    weights: Weighing
-
-    def myself(self) -> Candidate: ...
-    def plan(self, kind: str) -> Plan: ...
-    def holders(self, record: Record) -> list[Candidate]: ...
-    def is_remembered(self, peer: PeerId) -> bool: ...
 
 
 class Spreading:
@@ -50,16 +33,17 @@ class Spreading:
 
     def __init__(
         self,
-        policy: _Policy,
+        rules: Rules,
         *,
-        members: Members,
+        holders: Callable[[Record], list[Candidate]],
         member: Callable[[PeerId], Member | None],
         alive: Callable[[], Sequence[PeerId]],
         rng: Draw,
         choose: Choose | None,
     ) -> None:
-        self._policy = policy
-        self._members = members
+        """`holders` returns the members that pull a version without being asked to."""
+        self._rules = rules
+        self._holders = holders
         self._member = member
         self._alive = alive
         self._rng = rng
@@ -70,21 +54,21 @@ class Spreading:
 
     def push_targets(self, record: Record, now: float) -> tuple[list[PeerId], Out]:
         """Return the peers to push a version of ours to, and events for peers that refuse it."""
-        if not is_pushed(record.kind, _completed_games(record), self._policy.settings.min_games):
+        if not is_pushed(record.kind, _completed_games(record), self._rules.settings.min_games):
             return [], []
-        me = self._policy.myself()
+        me = self._rules.myself()
         candidates = []
-        for candidate in self._policy.holders(record):
-            if candidate.peer == self._policy.me or self._policy.is_remembered(candidate.peer):
+        for candidate in self._holders(record):
+            if candidate.peer == self._rules.me or self._rules.is_remembered(candidate.peer):
                 continue
             if may_push(me, candidate, record.kind):
                 candidates.append(candidate)
         out = self._report_refusals(record.kind)
 
         def weight(candidate: Candidate) -> float:
-            return self._policy.weights.push(candidate, record, now)
+            return self._rules.weights.push(candidate, record, now)
 
-        plan = self._policy.plan(record.kind)
+        plan = self._rules.plan(record.kind)
         chosen = push_targets(plan, candidates, weight, self._push_turns, self._rng)
         return [candidate.peer for candidate in chosen], out
 
@@ -92,9 +76,9 @@ class Spreading:
         """Emit `PushRefused`, once per reason, for each peer that wants this kind but refuses it now."""
         out = Out()
         for peer in self._alive():
-            if peer == self._policy.me:
+            if peer == self._rules.me:
                 continue
-            candidate = self._members.candidate(peer)
+            candidate = self._rules.candidate(peer)
             if candidate is None or kind not in wanted_kinds(candidate):
                 continue
             verdict = may_receive(candidate, kind)
@@ -118,13 +102,13 @@ class Spreading:
 
     def partners(self, count: int) -> list[PeerId]:
         """Return up to `count` gossip partners, drawn with probability proportional to weight."""
-        others = [peer for peer in self._alive() if peer != self._policy.me]
+        others = [peer for peer in self._alive() if peer != self._rules.me]
         if self._choose is not None:
             return self._partners_chosen_by(self._choose, others, count)
         # First draw a pool uniformly, and then the partners from that pool by weight.
         pool_size = self._pool_size(others, count)
         self._shuffle_front(others, pool_size)
-        weights = {peer: self._policy.weights.partner(peer) for peer in others[:pool_size]}
+        weights = {peer: self._rules.weights.partner(peer) for peer in others[:pool_size]}
         are_weights_equal = len(set(weights.values())) <= 1
         if are_weights_equal:
             return others[:count]
@@ -141,7 +125,7 @@ class Spreading:
 
     def _pool_size(self, others: list[PeerId], count: int) -> int:
         """Return from how many members to draw `count` partners by weight."""
-        distinct_weights = {self._policy.weights.partner(peer) for peer in others[:_MAX_POOL]}
+        distinct_weights = {self._rules.weights.partner(peer) for peer in others[:_MAX_POOL]}
         if len(others) <= _MAX_POOL and len(distinct_weights) <= 1:
             return count  # All members weigh the same, so the uniform draw is enough.
         return _MAX_POOL

@@ -5,7 +5,7 @@ filters matches, (b) it was chosen as a backup holder because the takers are too
 there. Each peer decides locally from the same node metadata, and all reach the same answer: weighted
 rendezvous hashing needs no coordination, and when a member leaves only its copies move. The incumbents, which
 already hold the artifact, come before the hash, so nothing moves when a member joins. No member is chosen
-instead of an `awaited` one: an absent holder that repair waits for (`replicas/redundancy/absent_holders.py`).
+instead of an `awaited` one: an absent holder that repair waits for (`replicas/holdings/absent_holders.py`).
 
 Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
@@ -51,6 +51,11 @@ class Wanted:
 
     def __bool__(self) -> bool:
         return True
+
+
+def refusal_code(verdict: Wanted | Verdict) -> str:
+    """Return the reason code of a refusal; empty for any other verdict."""
+    return verdict.code if isinstance(verdict, No) else ""
 
 
 def wanted_kinds(peer: Candidate) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ which says when to call its `wake`.
 Each package imports only those above it in this list:
 
     holdings/        Who holds what?
+    assignment/      Which nodes should download a version?
     removal/         When may this node delete a copy?
     history/         What becomes of an expired, overwritten or deleted file?
     deleted_games/   How are games kept that a program has deleted from its database?

@@ -96,8 +96,10 @@ class Fetching:
         self._me = context.membership.me
         self._membership = context.membership
         self._rules = context.rules
+        self._wants = context.wants
+        self._demand = context.demand
         self._flags = context.flags
-        self._placement = context.placement
+        self._versions = context.versions
         self._transfer = context.transfer
         self._shared_storage = shared_storage
 
@@ -107,7 +109,7 @@ class Fetching:
             return code
         if peer == self._me and not self._transfer.quotas.verdict(record):
             return "quota"
-        verdict = self._rules.wanting_of(peer, record, asked=True)
+        verdict = self._wants.wanting_of(peer, record, asked=True)
         # A member that is down is reported as unreachable, not as refusing.
         if not isinstance(verdict, No) or peer not in self._membership.alive():
             return ""
@@ -121,10 +123,10 @@ class Fetching:
 
     def is_wanted_anyway(self, record: Record) -> bool:
         """Return whether our role and rules want a version for this node's own use, within `keep:`."""
-        verdict = self._rules.wanting(record)
+        verdict = self._wants.wanting(record)
         if isinstance(verdict, No) and verdict.code == "storage_group":
             return self._rules.takes(record)  # It gets here over the shared disk.
-        return self._rules.awaits(record) and not self._rules.is_backup_copy(record)
+        return self._wants.awaits(record) and not self._demand.is_backup_copy(record)
 
     def hurry(self, record: Record, priority: int, now: float) -> tuple[str, Out]:
         """Like `fetch`, for a version that `is_wanted_anyway`.
@@ -135,9 +137,9 @@ class Fetching:
             return "present", []
         if self._is_on_shared_disk(record):
             return "", self._shared_storage.ask(record, now)
-        if self._placement.held_sequence(record.key) >= record.sequence:
+        if self._versions.held_sequence(record.key) >= record.sequence:
             return "present", []
-        self._rules.ask(record.key, record.sequence, PRIORITIES[priority])
+        self._demand.ask(record.key, record.sequence, PRIORITIES[priority])
         return "", self._transfer.want(record, now, insist=True)
 
     def _is_on_shared_disk(self, record: Record) -> bool:
@@ -162,22 +164,22 @@ class Fetching:
         self, record: Record, priority: int, limit: TokenBucket | None, now: float, is_backup: bool = False
     ) -> tuple[str, Out]:
         """Like `fetch`, but always download our own copy instead of using the shared disk."""
-        if self._placement.held_sequence(record.key) >= record.sequence:
+        if self._versions.held_sequence(record.key) >= record.sequence:
             return "present", [] if is_backup else self.claim(record)
         code = self.refusal(self._me, record)
         if code:
             return code, []
-        stays_backup = is_backup and self._rules.is_backup_copy(record)
-        if stays_backup and not self._rules.has_room_for(record):
+        stays_backup = is_backup and self._demand.is_backup_copy(record)
+        if stays_backup and not self._demand.has_room_for(record):
             return "disk", []
-        self._rules.ask(record.key, record.sequence, PRIORITIES[priority])
+        self._demand.ask(record.key, record.sequence, PRIORITIES[priority])
         out = [] if stays_backup else self._flags.ask(record, PRIORITIES[priority])
         self._transfer.limit(record.key, limit)
         return "", out + self._transfer.want(record, now, insist=True)
 
     def claim(self, record: Record) -> Out:
         """Note that a user relies on a version, so that it is no backup copy any more."""
-        return self._flags.ask(record) if self._rules.is_backup_copy(record) else []
+        return self._flags.ask(record) if self._demand.is_backup_copy(record) else []
 
 
 class Offers:
@@ -197,9 +199,9 @@ class Offers:
         self._inventory = context.inventory
         self._membership = context.membership
         self._authorship = authorship
-        self._rules = context.rules
+        self._wants = context.wants
         self._flags = context.flags
-        self._placement = context.placement
+        self._versions = context.versions
         self._transfer = context.transfer
         self._fetching = fetching
         self._rebalancing = rebalancing
@@ -244,7 +246,7 @@ class Offers:
         now: float,
     ) -> tuple[str, Out]:
         """Accept or refuse one offered version, and start pulling it if accepted."""
-        is_here = self._placement.held_sequence(record.key) >= record.sequence
+        is_here = self._versions.held_sequence(record.key) >= record.sequence
         if not is_here and not self._rebalancing.accepts(record, offer, now):
             return "not_wanted", []
         if offer.asked:
@@ -253,8 +255,8 @@ class Offers:
             code, out = "present", []
         else:
             # An automatic offer means that the version is under-replicated, which overrides eviction.
-            freed = self._rules.copies_fall_short(record)
-            verdict = self._rules.wanting(record) and self._transfer.quotas.verdict(record)
+            freed = self._wants.copies_fall_short(record)
+            verdict = self._wants.wanting(record) and self._transfer.quotas.verdict(record)
             code = verdict.code if isinstance(verdict, No) else ""
             out = freed if code else [*freed, *self._transfer.want(record, now)]
         if not code:

@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.context import Context
+from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import Census, first_match, wanted_kinds
 
 
@@ -27,10 +28,10 @@ class _Roster(NamedTuple):
 class Audience:
     """Answers questions about the recipients of routine versions. It has no timers and no effects."""
 
-    def __init__(self, context: Context) -> None:
-        self._me = context.me
-        self._membership = context.membership
-        self._rules = context.rules
+    def __init__(self, membership: Membership, rules: Rules) -> None:
+        self._me = membership.me
+        self._membership = membership
+        self._rules = rules
         self._rosters: dict[str, _Roster] = {}
 
     def hub(self, kind: str) -> PeerId:

@@ -16,6 +16,8 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
+from ringgossip.protocol.replicas.holdings.replica_map import entry_of
+from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions
 from ringgossip.protocol.routine.audience import Audience
 from ringgossip.protocol.routine.outline import Outline
 from ringgossip.wire.messages import Batch, BatchWanted, RecordsWanted
@@ -44,9 +46,8 @@ class Batches:
         outline: Outline,
         knows_set: Callable[[PeerId, str], bool],
         unverified: Callable[[], int],
-        recount: Callable[[Record, float], None],
+        lost_versions: LostVersions,
     ) -> None:
-        """`recount` is called for a version whose holders have all had time to announce their copies."""
         self._settings = context.settings.routine
         self._me = context.me
         self._rng = context.rng
@@ -61,7 +62,7 @@ class Batches:
         self._outline = outline
         self._knows_set = knows_set
         self._unverified = unverified
-        self._recount = recount
+        self._lost_versions = lost_versions
         self._recent: dict[ArtifactKey, _Recent] = {}  # the oldest first
         self._serial = 0
         # As a server, by linked peer:
@@ -203,7 +204,8 @@ class Batches:
         horizon = now - self._settings.spread_within
         for recent in list(takewhile(lambda recent: recent.admitted_at <= horizon, self._recent.values())):
             del self._recent[recent.record.key]
-            self._recount(recent.record, now)
+            # Its holders have all had time to announce their copies, so check that it has one.
+            self._lost_versions.copy_dropped(entry_of(recent.record), now)
         self._following = {peer: until for peer, until in self._following.items() if now < until}
         if now >= self._answers_by:
             self._unanswered.clear()

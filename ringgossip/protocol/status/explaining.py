@@ -24,9 +24,9 @@ from ringgossip.protocol.download.supply import NO_HOLDER
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
 from ringgossip.protocol.policy.wanting import Wanted
 from ringgossip.protocol.policy.weights import push_weight
+from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking, claims_text, public_name
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
-from ringgossip.protocol.replicas.redundancy.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.removal.guard import Guard
 from ringgossip.results import Explanation as Explanation
 from ringgossip.results import WaitingView as WaitingView
@@ -112,18 +112,20 @@ class Explainer:
     """Read-only queries that explain the state of a single artifact."""
 
     def __init__(
-        self, context: Context, shared_storage: SharedStorage, guard: Guard, awaiting: AbsentHolders
+        self, context: Context, shared_storage: SharedStorage, guard: Guard, absent_holders: AbsentHolders
     ) -> None:
         self._me = context.membership.me
         self._catalog = context.catalog
         self._inventory = context.inventory
         self._versions = context.versions
         self._guard = guard
-        self._awaiting = awaiting
+        self._absent_holders = absent_holders
         self._membership = context.membership
         self._name_of = context.membership.name_of
         self._breakers = context.breakers
         self._rules = context.rules
+        self._wants = context.wants
+        self._demand = context.demand
         self._serving = context.serving
         self._replica_map = context.replica_map
         self._placement = context.placement
@@ -163,7 +165,7 @@ class Explainer:
         else:
             sentences = self._about_node(record, standing, obstacles, now)
             sentences += self._about_copies(record, standing, obstacles, holders)
-            sentences.append(self._awaiting.explanation(self._placement.current(record) or record, now))
+            sentences.append(self._absent_holders.explanation(self._placement.current(record) or record, now))
             sentences += self._about_sending(standing, obstacles)
         visible = self._versions.visible(key) if is_local else None
         claims = Claim.NONE if visible is None else self._guard.claims(visible, now)
@@ -326,14 +328,14 @@ class Explainer:
         """Return why a node wants a version, or why not, using local details if it is this node."""
         rules = self._rules
         if peer != self._me:
-            return rules.wanting_of(peer, record)
-        verdict = rules.wanting(record)
+            return self._wants.wanting_of(peer, record)
+        verdict = self._wants.wanting(record)
         on_request = isinstance(verdict, No) and verdict.code in ("not_wanted", "evicted")
         if (verdict or on_request) and not (fits := self._transfer.quotas.verdict(record)):
             return fits
-        if verdict and rules.is_asked(record):
+        if verdict and self._demand.is_asked(record):
             # Prefer a standing rule as the reason: it still applies after the request is fulfilled.
-            return rules.wanting_of(peer, record) or verdict
+            return self._wants.wanting_of(peer, record) or verdict
         if isinstance(verdict, No):
             # Our metadata has only the code; our settings and disk give the actual numbers.
             precise = may_receive(rules.myself(), record.kind, rules.settings.disk)

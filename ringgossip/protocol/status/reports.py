@@ -6,7 +6,7 @@ short exchange each, and only while a user is viewing it. Two members behind NAT
 so a member linked to both relays their reports.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
 from itertools import islice
@@ -34,8 +34,8 @@ _MAX_GIVERS = 4
 class Reports:
     """Polls members for status reports, and answers their polls."""
 
-    def __init__(self, context: Context, traffic: Callable[[], tuple[int, int]]) -> None:
-        """`traffic` returns the total chunk bytes received and sent since the start."""
+    def __init__(self, context: Context, counters: Mapping[str, int]) -> None:
+        """`counters` are this peer's, which keep counting."""
         self._context = context
         self._me = context.me
         self._catalog = context.catalog
@@ -44,7 +44,7 @@ class Reports:
         self._dialing = context.dialing
         self._transfer = context.transfer
         self._serving = context.serving
-        self._traffic = traffic
+        self._counters = counters
         self.last_day = LastDay(context.started_at)
         self._problems: tuple[Problem, ...] = ()
         self._figures: tuple[tuple[str, int], ...] = ()
@@ -197,7 +197,9 @@ class Reports:
 
     def count_traffic(self, now: float) -> None:
         """Add the traffic since the last call to the current hour."""
-        self.last_day.note(*self._traffic(), now)
+        received = self._counters.get("chunk_bytes_received", 0)
+        sent = self._counters.get("chunk_bytes_sent", 0)
+        self.last_day.note(received, sent, now)
 
     def _make(self, now: float) -> Report:
         self.count_traffic(now)

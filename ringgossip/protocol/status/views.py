@@ -54,6 +54,7 @@ class Views:
         self._breakers = context.breakers
         self._replica_map = context.replica_map
         self._placement = context.placement
+        self._versions = context.versions
         self._transfer = context.transfer
         self._shared_storage = shared_storage
         self._serving = context.serving
@@ -87,7 +88,7 @@ class Views:
             lost=self._placement.is_lost(record.key),
             fallback=current.sequence if current is not None and current.sequence < record.sequence else 0,
         )
-        if shown is None or shown.record.sequence <= self._placement.held_sequence(record.key):
+        if shown is None or shown.record.sequence <= self._versions.held_sequence(record.key):
             return view
         readable = complete or shown.record == record
         return replace(view, complete=readable, path=shown.path, via=self._name_of(shown.via))

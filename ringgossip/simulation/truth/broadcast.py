@@ -39,8 +39,11 @@ from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.ranking import Ranking
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.holdings.inventory import Inventory
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
+from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
+from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 from ringgossip.protocol.settings import (
     BreakerSettings,
     DownloadSettings,
@@ -81,26 +84,26 @@ class _Peer:
         self.serving = Serving(
             settings=UploadSettings(ahead_least=1), inventory=self.inventory, rng=rng, now=0.0
         )
+        catalog = Catalog("truth")
         rules = Rules(
             settings=RuleSettings(),
             timing=ReplicaSettings(),
             facts=MemberFacts(()),
             me=self.id,
             name="",
-            rng=rng,
-            catalog=Catalog("truth"),
-            flags=PersistedFlags(),
+            catalog=catalog,
+            ranking=Ranking(catalog, Fallbacks().current),
             member=lambda peer: None,
             alive=tuple,
-            held_sequence=lambda key: 0,
-            is_unreadable=lambda record, asked: False,
             now=0.0,
         )
+        versions = Versions(self.inventory, self.serving.is_pulled)
         self.transfer = Transfer(
             settings=DownloadSettings(),
             me=self.id,
             inventory=self.inventory,
             rules=rules,
+            demand=LocalDemand(rules=rules, flags=PersistedFlags(), versions=versions),
             breakers=Breakers(BreakerSettings(), rng, lambda peer: ""),
             rng=rng,
             holders=lambda record: (swarm.peers[0].id,),

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from ringgossip.folders.delivery import saves as delivering_saves
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from tests.helpers.mirrors.companion_files import LARGE, SLOW, always, write
 from tests.helpers.mirrors.mirror_run import REST, Run, on_peers
 from tests.helpers.virtual.machine import Machine
@@ -24,9 +24,11 @@ STUCK = 5000  # A file that is saved with this size is never downloaded.
 @pytest.fixture(autouse=True)
 def stuck_downloads(monkeypatch: pytest.MonkeyPatch) -> None:
     """A slow link would not do: it sends the files of a save in any order."""
-    may_receive = Rules.may_receive
+    may_receive = LocalDemand.may_receive
     monkeypatch.setattr(
-        Rules, "may_receive", lambda rules, record: record.size != STUCK + 1 and may_receive(rules, record)
+        LocalDemand,
+        "may_receive",
+        lambda rules, record: record.size != STUCK + 1 and may_receive(rules, record),
     )
 
 

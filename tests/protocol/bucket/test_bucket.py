@@ -574,13 +574,13 @@ def test_awaited_name_is_read_and_fetched_before_the_history() -> None:
     world = new_machine(300)
     bucket, requests = core(world, 2).machines.bucket, world.nodes[2].bucket_jobs.backend.requests
     bucket.awaited("models", "best.pt", world.now)
-    while bucket.is_reading("models", "best.pt", world.now):
+    while bucket.first_read.is_reading("models", "best.pt"):
         world.run(0.1)
     assert [record.origin for record in core(world, 2).query.listed()] in (
         ["first", "second"],
         ["second", "first"],
     )
-    assert bucket.is_reading("models", "step-000.pt", world.now) and not bucket.has_loaded()
+    assert bucket.first_read.is_reading("models", "step-000.pt") and not bucket.has_loaded()
     while not completed(world):
         world.run(0.1)
     assert completed(world) == ["second/best.pt"] and sum(requests.values()) < 30
@@ -626,9 +626,9 @@ def test_callers_go_on_with_a_warning_if_the_first_read_stalls_or_fails(
     world.start(0)
     bucket = core(world, 0).machines.bucket
     world.run(seconds - 0.5)
-    assert bucket.is_reading("models", "best.pt", world.now) and not bucket.first_read_warning(world.now)
+    assert bucket.first_read.is_reading("models", "best.pt") and not bucket.first_read_warning(world.now)
     world.run(1.0)
-    assert not bucket.is_reading("models", "best.pt", world.now) and why in bucket.first_read_warning(
+    assert not bucket.first_read.is_reading("models", "best.pt") and why in bucket.first_read_warning(
         world.now
     )
     bucket_of(world).outage = ""

@@ -6,18 +6,18 @@ from random import Random
 import pytest
 
 from ringgossip._base.disk_use import DiskUse
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ReceivingChanged
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import NEVER, WantChanged
+from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.policy.rescans import Rescans
+from ringgossip.protocol.policy.spreading import Spreading
 from ringgossip.protocol.policy.weights import Lane, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.artifacts import CLUSTER, Origin, manifest_of, peer
 from tests.helpers.cores import ask, rules_of, wanting_of
 
 MB = 1_000_000
@@ -212,7 +212,7 @@ def test_explanation_prefers_role_over_request() -> None:
     world = together(PeerSpec("train", role="training"), PeerSpec("play", role="selfplay"))
     key = published(world, 1, "models")
     peer = core(world, "train")
-    peer.machines.rules.ask(key, 1)
+    peer.machines.demand.ask(key, 1)
     assert getattr(wanting_of(peer, key, "train"), "why", "") == "asked"
     assert peer.query.explain(key, "train", world.now).code == "role"
 
@@ -255,29 +255,31 @@ def test_partners_are_drawn_by_weight() -> None:
         for i, role in enumerate(["selfplay", "training", "selfplay", "selfplay"])
     }
     me = next(iter(members))
-    rules = rules_of(me, Random(1), members)  # type: ignore[arg-type]
-    drawn = [rules.partners(1)[0] for _ in range(4000)]
+    rules = rules_of(me, members)
+    spreading = Spreading(
+        rules,
+        holders=lambda record: [],
+        member=members.get,
+        alive=lambda: tuple(members),
+        rng=Random(1),
+        choose=None,
+    )
+    drawn = [spreading.partners(1)[0] for _ in range(4000)]
     share = sum(peer == bytes([1]) * 16 for peer in drawn) / 4000
     heavy, light = (rules.weights.partner(bytes([i]) * 16) for i in (1, 2))  # type: ignore[arg-type]
     assert abs(share - heavy / (heavy + 2 * light)) < 0.03
-    assert rules.next_wakeup() < NEVER
+    assert rules.rescans.due < NEVER
 
 
 def test_membership_churn_does_not_starve_the_catalog_scan() -> None:
-    origin, catalog = Origin(), Catalog(CLUSTER)
-    catalog.add_certificate(origin.signer.certificate)
-    for number in range(30):
-        catalog.admit(origin.record(manifest_of(1), f"{number}"))
-    me = peer(0)
-    members = {me: Member(me, "p0", MemberState.ALIVE, 1, 0, MemberFacts(()))}
-    rules = rules_of(me, Random(1), members, catalog, timing=ReplicaSettings(scan_batch=4))
-    looked: dict[str, None] = {}
-    now = 0.0
+    key_hashes = [bytes([number]) for number in range(30)]
+    rescans = Rescans(ReplicaSettings(scan_batch=4), now=0.0)
+    judged = set()
     for _ in range(20):
-        now = rules.next_wakeup()
-        looked |= {change.record.name: None for change in rules.wake(now) if isinstance(change, WantChanged)}
-        rules.members_changed(now)
-    assert len(looked) == 30
+        now = rescans.due
+        judged.update(rescans.take_batch(key_hashes, now))
+        rescans.members_changed(now)
+    assert judged == set(key_hashes)
 
 
 def test_small_disk_changes_are_advertised_only_with_a_refusal() -> None:
@@ -296,12 +298,12 @@ def test_backup_copies_are_requested_after_all_that_is_wanted() -> None:
     world = together(PeerSpec("player", role="selfplay"), PeerSpec("other", role="selfplay"))
     key = published(world, 0, "games")
     machines = core(world, "other").machines
-    rules, backup = machines.rules, machines.catalog.get(key)
-    assert backup is not None and rules.is_backup_copy(backup)
-    assert rules.priority_of(backup) == "background"
-    assert rules.rank(backup) > max(rank_of(kind, "background") for kind in KINDS)
-    rules.ask(key, 2, "critical")  # as a drain does
-    assert (rules.priority_of(backup), rules.rank(backup, Lane.BULK)) == (
+    demand, backup = machines.demand, machines.catalog.get(key)
+    assert backup is not None and demand.is_backup_copy(backup)
+    assert demand.priority_of(backup) == "background"
+    assert demand.rank(backup) > max(rank_of(kind, "background") for kind in KINDS)
+    demand.ask(key, 2, "critical")  # as a drain does
+    assert (demand.priority_of(backup), demand.rank(backup, Lane.BULK)) == (
         "critical",
         rank_of("games", "critical"),
     )

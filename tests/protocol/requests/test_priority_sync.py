@@ -73,7 +73,7 @@ def test_download_becomes_critical_and_is_awaited_but_no_request_is_stored() -> 
     world.nodes[1].give(3, 0, core(world, 1).sync, 7, SyncRequest(**hurrying("models")))
     world.run(3.0)
     machines, key = core(world, 1).machines, ArtifactKey("models", "n0", "best.pth")
-    assert machines.rules.priority_of(machines.catalog.get(key)) == "critical"
+    assert machines.demand.priority_of(machines.catalog.get(key)) == "critical"
     world.run(60.0)
     assert rows(world.nodes[1].answers[7]) == {("best.pth", "caller"): "moved"}
     assert not machines.flags.was_asked(key)

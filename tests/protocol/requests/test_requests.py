@@ -265,7 +265,7 @@ def test_offer_to_absent_target_survives_our_restart() -> None:
     assert world.nodes[1].disk.holds(key, 1)
     assert not artifact_flags(world, 2), "the target answered, and remembers it itself"
     assert world.nodes[1].disk.flags[key, "asked"] == 1
-    assert core(world, 1).machines.rules.asked()[key] == (1, "high")
+    assert core(world, 1).machines.demand.asked()[key] == (1, "high")
 
 
 def test_unanswered_offer_survives_restart_of_both_ends() -> None:
@@ -312,13 +312,13 @@ def test_full_request_table_evicts_the_oldest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MAX_ENTRIES", 2)
-    monkeypatch.setattr("ringgossip.protocol.policy.rules._MAX_ASKED", 2)
+    monkeypatch.setattr("ringgossip.protocol.replicas.assignment.local_demand._MAX_REQUESTS", 2)
     world = world_of(*quiet(2))
     for name in ("a", "b", "c"):
         world.publish(0, "games", name)
         world.run(3.0)
         sync(world, 1, data_type="games", targets=("n1",))
-    assert [key.name for key in core(world, 1).machines.rules.asked()] == ["b", "c"]
+    assert [key.name for key in core(world, 1).machines.demand.asked()] == ["b", "c"]
     assert [key.name for key, _, _ in core(world, 1).machines.flags.asked()] == ["b", "c"]
 
 
@@ -337,7 +337,7 @@ def test_request_priority_survives_restart() -> None:
     world.restart(1)
     world.run(0.1)
     key = ArtifactKey("games", "n0", "games.db")
-    assert core(world, 1).machines.rules.asked()[key] == (1, "critical")
+    assert core(world, 1).machines.demand.asked()[key] == (1, "critical")
 
 
 def test_disk_error_backoff_survives_restart() -> None:

@@ -104,7 +104,7 @@ def ended_versions(m: Machines, slot: Slot, deadline: float) -> Task[list[KeptVe
     ended = []
     for row, holders in survey.rows.values():
         key = ArtifactKey(slot.kind, row.origin, row.name)
-        if row.sequence in m.older_versions.sequences(key):
+        if row.sequence in m.older_records.sequences(key):
             ended.append(KeptVersion(key, row.sequence, row.size, row.published_at, row.ended_at, [*holders]))
     return ended
 

@@ -43,7 +43,7 @@ def _wait_for_bucket(m: Machines, slot: Slot, deadline: float) -> Task[None]:
     out = m.bucket.awaited(slot.kind, slot.name, m.tasks.now)
     if out:
         yield Pause(out, m.tasks.now)
-    while m.bucket.is_reading(slot.kind, slot.name, m.tasks.now) and m.tasks.now < deadline:
+    while m.bucket.first_read.is_reading(slot.kind, slot.name) and m.tasks.now < deadline:
         yield Pause([], deadline)
 
 
@@ -77,7 +77,7 @@ def _wait_for_routine_records(m: Machines, slot: Slot, deadline: float) -> Task[
 
 def request_download(m: Machines, record: Record) -> Out:
     """Request this version of an artifact, or a later one. Idempotent."""
-    if m.rules.is_asked(record):
+    if m.demand.is_asked(record):
         return m.fetching.claim(record)
     _code, out = m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)
     return out
@@ -181,7 +181,7 @@ def _answer_for(m: Machines, slot: Slot, local: Record, *, newest: Record, winne
     now = m.tasks.now
     if winner != newest and is_older(local, newest):
         return Arrived(local, newest, "no living node holds it")
-    if m.bucket.is_reading(slot.kind, slot.name, now):
+    if m.bucket.first_read.is_reading(slot.kind, slot.name):
         return Arrived(local, why="the bucket may have a later version, but is still being read")
     if m.rules.is_overdue(local):
         return Arrived(local, why=f"{local.key.text} may have expired: {OVERDUE}")
@@ -203,7 +203,7 @@ def _is_refused(m: Machines, record: Record | None) -> bool:
     """Return whether this node's rules keep a version out, so that waiting is pointless."""
     if record is None:
         return False
-    verdict = m.rules.wanting_of(m.me, record, asked=True)
+    verdict = m.wants.wanting_of(m.me, record, asked=True)
     return isinstance(verdict, No) and verdict.code != "storage_group"
 
 

@@ -33,7 +33,9 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Finalise, Out, Persist
+from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.replicas.deleted_games.extraction import MIN_BYTES, Extraction
+from ringgossip.protocol.replicas.holdings.unsent_versions import UnsentVersions
 
 _MAX_WASTED_COPIES: Final = 8  # whole copies that a database's predecessors may waste
 _MAX_WASTED_SMALL_COPIES: Final = 64  # the same for databases that are too small to be extracted
@@ -110,15 +112,15 @@ class HiddenDeletions:
         context: Context,
         *,
         extraction: Extraction,
-        is_quota_short: Callable[[Record], bool],
-        is_sent: Callable[[ArtifactKey, int], bool],
+        quotas: Quotas,
+        unsent_versions: UnsentVersions,
         hand_over: Callable[[Record], Out],
     ) -> None:
         self._rules = context.rules
         self._versions = context.versions
         self._extraction = extraction
-        self._is_quota_short = is_quota_short
-        self._is_sent = is_sent
+        self._quotas = quotas
+        self._unsent_versions = unsent_versions
         self._hand_over = hand_over
         self._databases: dict[ArtifactKey, _Database] = {}
 
@@ -169,7 +171,7 @@ class HiddenDeletions:
         then their only copy. Returns the effects that queue it for being sent.
         """
         # Every version from the sequence `deleted_since` up to `visible` has all the deleted games.
-        if self._is_sent(record.key, record.life.deleted_since):
+        if self._unsent_versions.is_sent(record.key, record.life.deleted_since):
             return []  # Another node has received one of those versions, and keeps the games.
         if self._versions.keeps_visible(record):
             return self._hand_over(visible)
@@ -206,7 +208,7 @@ class HiddenDeletions:
 
     def _obstacle_to_offer(self, offered: Record) -> _Obstacle | None:
         """Return why we have no room for another holder's predecessor; None if we have."""
-        if self._is_quota_short(offered):
+        if self._quotas.is_short(offered):
             return _OVER_QUOTA
         if not self._rules.fits(offered.kind, offered.size + self._headroom(offered)):
             return self._no_room_obstacle(offered)
@@ -283,7 +285,7 @@ class HiddenDeletions:
             max_wasted = _MAX_WASTED_SMALL_COPIES
         if self._extraction.wasted_copies(record) >= max_wasted:
             return _TOO_OFTEN
-        if self._is_quota_short(visible):
+        if self._quotas.is_short(visible):
             return _OVER_QUOTA
         if not self._has_room(database, visible, record):
             return self._no_room_obstacle(record)

@@ -81,7 +81,7 @@ class UndoCopies:
         self._versions = context.versions
         self._guard = guard
         self._keep = keep
-        self._ends: dict[ArtifactKey, Record] = {}  # the end of each name whose visible version is set aside
+        self._endings = context.endings
         self._freed = 0  # bytes removed since the last reading of the disk
         self._due = NEVER
 
@@ -92,7 +92,7 @@ class UndoCopies:
             if end is None or end.sequence != sequence:
                 continue  # The row is not about the name's newest record.
             if self._versions.visible(key) is not None:
-                self._ends[key] = end
+                self._endings.set_aside[key] = end
         if self.copies():
             self.changed(self._context.started_at)
 
@@ -101,14 +101,10 @@ class UndoCopies:
         return [*self._versions.previous_versions(), *self._set_aside_copies()]
 
     def _set_aside_copies(self) -> Iterator[Record]:
-        for key in self._ends:
+        for key in self._endings.set_aside:
             record = self._versions.visible(key)
             if record is not None:
                 yield record
-
-    def is_set_aside(self, key: ArtifactKey) -> bool:
-        """Return whether an artifact has expired, and its copy counts as removed for `deliver:`."""
-        return key in self._ends
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -127,7 +123,7 @@ class UndoCopies:
             return [removal]  # Only our newest copy of a name is set aside.
         if not self._qualifies_as_undo_copy(record, end) and not self._versions.is_leased(record):
             return [removal]
-        self._ends[record.key] = end
+        self._endings.set_aside[record.key] = end
         # A pledge is our promise to another node, such as a draining trainer, to keep a copy for ten minutes.
         # If it stayed in force, the checkpoints that this trainer deletes would pile up here.
         self._guard.end_pledge(record)
@@ -163,9 +159,9 @@ class UndoCopies:
 
     def forget(self, key: ArtifactKey) -> Out:
         """Stop treating an artifact as set aside: it has a new record, or its copy is gone."""
-        if key not in self._ends:
+        if key not in self._endings.set_aside:
             return []
-        del self._ends[key]
+        del self._endings.set_aside[key]
         return [flag_rows.store_set_aside(key, sequence=0)]  # 0 deletes the row.
 
     def changed(self, now: float) -> None:
@@ -261,7 +257,7 @@ class UndoCopies:
         """
         by_author_and_series: dict[tuple[str, int], list[Record]] = {}
         for record in self._set_aside_copies():
-            end = self._ends[record.key]
+            end = self._endings.set_aside[record.key]
             if self._qualifies_as_undo_copy(record, end):
                 by_author_and_series.setdefault((record.origin, end.series), []).append(record)
         staying: set[Record] = set()
@@ -276,7 +272,7 @@ class UndoCopies:
         command: the result is the files of step 200. An empty marker, such as `DONE`, decides only if there
         is nothing else.
         """
-        ended_at = {record: self._ends[record.key].life.published_at for record in ended}
+        ended_at = {record: self._endings.set_aside[record.key].life.published_at for record in ended}
         last_ended_at = max(ended_at[record] for record in _prefer_non_markers(ended))
         ended_last = [record for record in ended if ended_at[record] >= last_ended_at - ENDED_TOGETHER]
         newest = max(_prefer_non_markers(ended_last), key=position)
@@ -305,8 +301,8 @@ class UndoCopies:
         clock, no copy is too old.
         """
         wall = undisputed_time(self._context.clock, now)
-        if record.key in self._ends:
-            successor = self._ends[record.key]
+        if record.key in self._endings.set_aside:
+            successor = self._endings.set_aside[record.key]
         else:
             successor = self._versions.visible(record.key) or record
         # If another trainer has expired the name, its record has the time of the change.

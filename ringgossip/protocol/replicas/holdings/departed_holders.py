@@ -1,7 +1,7 @@
 """Forget the holdings of members that are gone, once nothing waits for them.
 
 Hundreds of rented machines pass through a cluster, and each has announced its copies. Those matter while
-repair waits for the member (`redundancy/absent_holders.py`). They also matter for as long as the only
+repair waits for the member (`holdings/absent_holders.py`). They also matter for as long as the only
 trainer is away, because `status` measures its lag by them. A member that returns later lists its copies
 again, as after our restart.
 """

@@ -30,7 +30,7 @@ from typing import Final
 from ringgossip.content.catalog import Catalog, Unlisted
 from ringgossip.content.descent import descent, outlasts_expiry
 from ringgossip.content.extracts import extracted_from
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.holdings.inventory import Versions
@@ -49,6 +49,12 @@ class EndedVersions:
         self._flags = flags
         self._versions = versions
         self._caught_up = caught_up
+        # The expired names whose copy `history/undo_copies.py` still keeps, each with the record of its end.
+        self.set_aside: dict[ArtifactKey, Record] = {}
+
+    def is_set_aside(self, key: ArtifactKey) -> bool:
+        """Return whether an artifact has expired, and its copy counts as removed for `deliver:`."""
+        return key in self.set_aside
 
     def ended(self, record: Record) -> str:
         """Return one word that says how a copy has ended; empty if it has not.

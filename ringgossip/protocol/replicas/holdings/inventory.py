@@ -195,6 +195,11 @@ class Versions:
         """Return the newest complete version held."""
         return self._visible.get(key)
 
+    def held_sequence(self, key: ArtifactKey) -> int:
+        """Return the sequence of the newest version held here; 0 if there is none."""
+        held = self.visible(key)
+        return 0 if held is None else held.sequence
+
     def all_visible(self) -> list[Record]:
         """Return the newest complete version of every artifact held."""
         return list(self._visible.values())

@@ -5,7 +5,7 @@ description with its `key` (the artifact), `sequence` (the version number) and `
 But the catalog has only the record of 9. The replica map shows which members hold 7, but only by its *entry*:
 72 bytes of key hash, sequence and root.
 
-So this peer caches the records that its catalog replaces, and requests the others with `VersionsWanted`, or
+Unless this peer still knows that record (`older_records.py`), it requests it with `VersionsWanted`, or
 from the *bucket*, the cluster's optional object storage. A peer replies with an ordinary `Records` message,
 verified like any other. An older record never enters the catalog or a digest.
 
@@ -16,12 +16,10 @@ bounded cache. It keeps no files: `history/undo_copies.py` and `history/trash.py
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.bucket.contents import BUCKET, Contents
+from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
     LINK,
@@ -35,10 +33,6 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
 
-MAX_CACHED = 20_000  # records, about 1 kB each
-# This many of an artifact's most recently replaced records stay cached even with no known holder, because a
-# peer may still be downloading one.
-_ALWAYS_CACHED = 4
 _TIMEOUTS = (1.0, 2.0, 4.0, 8.0)  # reply timeout in seconds for each successive round of a query
 _FANOUT = 2  # peers per round and missing record
 # Seconds after the last `fetch` call until the request expires and the newest version is downloaded again.
@@ -61,33 +55,20 @@ class _Fetch(NamedTuple):
     until: float
 
 
-def _discards_history(record: Record) -> bool:
-    """Return whether a record withdraws its name in a way that leaves no older version to go back to."""
-    if not record.withdrawn:
-        return False
-    keeps_history = record.life.renamed or record.life.undoable or record.life.history_from
-    return not keeps_history
-
-
 class OlderVersionLookup:
     """The state machine that lists, looks up and fetches older versions."""
 
-    def __init__(self, context: Context, bucket: Contents) -> None:
-        self._bucket = bucket
+    def __init__(self, context: Context) -> None:
+        self._bucket = context.placement.bucket
         self._catalog = context.catalog
         self._membership = context.membership
         self._dialing = context.dialing
         self._unsent = context.unsent
-        self._rules = context.rules
+        self._wants = context.wants
         self._versions = context.versions
         self._replica_map = context.replica_map
         self._transfer = context.transfer
-        # Records of older versions per artifact, with the least recently changed artifact first.
-        self._cache: dict[ArtifactKey, list[Record]] = {}
-        self._cache_size = 0  # the number of records in `_cache`
-        # Sequence of the last withdrawal that we saw per artifact. Authors on older releases do not include
-        # it in their later records.
-        self._ended_at: dict[ArtifactKey, int] = {}
+        self._older_records = context.older_records
         self._queries: dict[ArtifactKey, _Query] = {}
         self._fetches: dict[ArtifactKey, _Fetch] = {}
         self._due = NEVER
@@ -102,10 +83,12 @@ class OlderVersionLookup:
         automatically in place of a newer version.
         """
         newest = self._catalog.get(key)
-        ended_at = 0 if newest is None else self.ended_at(newest)
+        ended_at = 0 if newest is None else self._older_records.ended_at(newest)
         held_here = self._versions.held(key)
         other_holders = self._live_holders(key)
-        newest_first = sorted(self.known(key).values(), key=lambda record: record.sequence, reverse=True)
+        newest_first = sorted(
+            self._older_records.known(key).values(), key=lambda record: record.sequence, reverse=True
+        )
         versions = []
         for record in newest_first:
             has_ended = record.sequence <= ended_at
@@ -128,40 +111,6 @@ class OlderVersionLookup:
         later_roots = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
         return len(later_roots) >= max(1, newest.life.versions)
 
-    def sequences(self, key: ArtifactKey) -> range:
-        """Return the sequences that users can fetch: those since the artifact's last withdrawal or expiry.
-
-        Renaming the file does not discard its history. Nor does deleting it from a mirror (a shared folder
-        whose deletions are replicated), even if it is saved again: `life.history_from` then gives the start.
-        """
-        newest = self._catalog.get(key)
-        if newest is None or not self._catalog.has_history(newest):
-            return range(0)
-        if newest.life.history_from:
-            return range(newest.life.history_from, newest.sequence + 1)
-        return range(self.ended_at(newest) + 1, newest.sequence + 1)
-
-    def ended_at(self, newest: Record) -> int:
-        """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
-        return max(newest.life.since, self._ended_at.get(newest.key, 0))
-
-    def known(self, key: ArtifactKey) -> dict[bytes, Record]:
-        """Return the verified records of an artifact's history, by entry."""
-        sequences = self.sequences(key)
-        newest = self._catalog.get(key)
-        if newest is None:
-            return {}
-        records: dict[bytes, Record] = {}
-        for record in (*self._cache.get(key, ()), *self._versions.held(key), *self._bucket.records(key)):
-            # An older version's own lifetime does not count: the newest record decides on expiry.
-            if record.withdrawn or self._catalog.unlisted(record) not in (Unlisted.NO, Unlisted.EXPIRED):
-                continue
-            if record.sequence < newest.sequence and record.sequence in sequences:
-                records[entry_of(record)] = record
-        if newest.sequence in sequences and not newest.withdrawn:
-            records[entry_of(newest)] = newest
-        return records
-
     def _live_holders(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the other living members that hold each version, by entry."""
         alive = self._membership.alive()
@@ -173,8 +122,8 @@ class OlderVersionLookup:
 
     def _missing_records(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the older versions that living members hold and whose records we lack, newest first."""
-        older_sequences = self.sequences(key)[:-1]
-        known = self.known(key)
+        older_sequences = self._older_records.sequences(key)[:-1]
+        known = self._older_records.known(key)
         missing = {}
         for entry, holders in self._live_holders(key).items():
             sequence, _ = version_of(entry)
@@ -182,52 +131,6 @@ class OlderVersionLookup:
                 missing[entry] = holders
         newest_first = sorted(missing, reverse=True)  # An artifact's entries sort by sequence.
         return {entry: missing[entry] for entry in newest_first[:MAX_VERSIONS_WANTED]}
-
-    # --- the cache --------------------------------------------------------------------------------
-
-    def replaced(self, before: Record, record: Record) -> None:
-        """Cache the record `before`, which the catalog has just replaced with `record`.
-
-        Drop the artifact's cached records instead if `record` withdraws the name and keeps no history, or if
-        `before` had withdrawn the name. A withdrawal that only reports a rename drops nothing.
-        """
-        if before.withdrawn:
-            self._note_withdrawal(before, record)
-        had_ended = before.withdrawn and not before.life.renamed
-        if had_ended or _discards_history(record):
-            self._drop_from_cache(record.key)
-        elif not before.withdrawn:
-            self._add_to_cache(before)
-
-    def _note_withdrawal(self, withdrawal: Record, successor: Record) -> None:
-        """Remember the sequence of a withdrawal if the record that follows it does not state it."""
-        self._ended_at.pop(successor.key, None)
-        omits_withdrawal = successor.life.since < withdrawal.sequence  # Its author runs an older release.
-        if omits_withdrawal and not withdrawal.life.renamed:
-            put_newest(self._ended_at, successor.key, withdrawal.sequence, MAX_CACHED)
-
-    def _add_to_cache(self, record: Record) -> None:
-        """Add a record to the cache, and trim the cache.
-
-        An artifact keeps its `_ALWAYS_CACHED` latest additions, and those that a peer holds. Beyond
-        `MAX_CACHED`, the least recently changed artifact loses all its records.
-        """
-        records = [cached for cached in self._cache.get(record.key, ()) if cached != record]
-        records.append(record)
-        if len(records) > _ALWAYS_CACHED:
-            held_entries = self._replica_map.versions_of(record.key.hash)
-            still_held = [older for older in records[:-_ALWAYS_CACHED] if entry_of(older) in held_entries]
-            records = still_held + records[-_ALWAYS_CACHED:]
-        self._drop_from_cache(record.key)  # The artifact moves to the end.
-        self._cache[record.key] = records
-        self._cache_size += len(records)
-        while self._cache_size > MAX_CACHED:
-            least_recently_changed = next(iter(self._cache))
-            self._drop_from_cache(least_recently_changed)
-
-    def _drop_from_cache(self, key: ArtifactKey) -> None:
-        records = self._cache.pop(key, ())
-        self._cache_size -= len(records)
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -291,7 +194,7 @@ class OlderVersionLookup:
             key_hash = key_hash_of(entry)
             if key_hash not in histories:
                 newest = self._catalog.with_key_hash(key_hash)
-                histories[key_hash] = {} if newest is None else self.known(newest.key)
+                histories[key_hash] = {} if newest is None else self._older_records.known(newest.key)
             record = histories[key_hash].get(entry)
             if record is not None:
                 packed_records[entry] = record.packed
@@ -305,9 +208,9 @@ class OlderVersionLookup:
 
     def verified(self, record: Record) -> Out:
         """Cache an older record whose signature was verified, and report it, if a query waits for it."""
-        if not self.awaits(record) or entry_of(record) in self.known(record.key):
+        if not self.awaits(record) or entry_of(record) in self._older_records.known(record.key):
             return []
-        self._add_to_cache(record)
+        self._older_records.add(record)
         if not self._missing_records(record.key):
             del self._queries[record.key]
         return [OlderVersionKnown(record)]
@@ -336,7 +239,7 @@ class OlderVersionLookup:
         visible = self._versions.visible(key)
         would_be_our_newest = visible is None or visible.sequence < record.sequence
         if record != newest and would_be_our_newest:
-            if key not in self._fetches and self._rules.wanting(newest):
+            if key not in self._fetches and self._wants.wanting(newest):
                 out += self._transfer.want(newest, now)
             downloading = self._transfer.under_way(key)
             if downloading is not None and downloading.sequence > record.sequence:
@@ -387,7 +290,7 @@ class OlderVersionLookup:
         for key in lapsed:
             del self._fetches[key]
             newest = self._catalog.get(key)
-            if newest is not None and self._rules.wanting(newest):
+            if newest is not None and self._wants.wanting(newest):
                 out.append(WantChanged(newest, wanted=True))
         deadlines = [query.retry_at for query in self._queries.values()]
         deadlines += [fetch.until for fetch in self._fetches.values()]

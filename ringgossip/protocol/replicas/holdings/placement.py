@@ -1,9 +1,7 @@
-"""Find the copies of a version, compute how many are wanted, and choose peers to offer another one to.
+"""Find the copies of a version, and compute how many are wanted and which members could hold another.
 
-A trainer publishes `step-100` under `copies: 2`. The placement rules select its *chosen* holders
-(`Rules.pullers`), which download it unasked. If copies are still missing, *repair* sends other peers an
-*offer*: an invitation to download it. This module supplies the counts and the peers; `required_copies.py`
-decides whether the copies are enough.
+A trainer publishes `step-100` under `copies: 2`. This module counts its copies, `required_copies.py` decides
+whether they are enough, and `assignment/offering.py` invites more holders.
 
 Not all copies are equal:
 
@@ -19,12 +17,10 @@ number, and `root` the hash of the content. Messages name a version by its *entr
 sequence and root. An artifact's *visible* version is the newest complete one on this node.
 """
 
-from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator
+from collections.abc import Container, Hashable, Iterable, Iterator
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from ringgossip._base.bounded import put_newest
-from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import extract_name, extract_name_for
@@ -33,16 +29,15 @@ from ringgossip.content.saves import Members, members_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET, Contents
-from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.catalog.rollback import source_of
-from ringgossip.protocol.core import NEVER, Draw, Out
-from ringgossip.protocol.links.connections import Dialing, Unsent
+from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import Incumbents, is_spot, selects
-from ringgossip.protocol.policy.weights import push_weight, sample
+from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
+from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, entry_of, key_hash_of, version_of
 from ringgossip.protocol.replicas.holdings.required_copies import (
     Copy,
@@ -51,10 +46,6 @@ from ringgossip.protocol.replicas.holdings.required_copies import (
     are_enough,
     useful_domains,
 )
-from ringgossip.wire.messages import News, Offer
-
-_MAX_DECLINED: Final = 10_000
-_DRAW_BITS: Final = 16  # random bits with which `offer_outside` draws its receiver
 
 
 class StandIn(NamedTuple):
@@ -76,42 +67,33 @@ class Placement:
         catalog: Catalog,
         membership: Membership,
         dialing: Dialing,
-        unsent: Unsent,
         rules: Rules,
         versions: Versions,
         replica_map: ReplicaMap,
-        rng: Draw,
-        older: Callable[[ArtifactKey], Iterable[Record]],
+        older_records: OlderRecords,
+        fallbacks: Fallbacks,
+        bucket: Contents,
     ) -> None:
-        """`older` returns the known records of an artifact's history."""
         self._name = name
         self._catalog = catalog
         self._membership = membership
         self._dialing = dialing
-        self._unsent = unsent
         self._rules = rules
         self._versions = versions
         self._replica_map = replica_map
-        self._rng = rng
-        self._older = older
+        self._older_records = older_records
         self._me = membership.me
         # The bucket counts as one lasting copy.
-        self.bucket = Contents(self._catalog, KeyHolders(self._membership, self._rules))
-        self._declined: dict[tuple[ArtifactKey, PeerId], None] = {}  # offers for which a peer had no room
+        self.bucket = bucket
         self._last_save = Members(files={}, missing={})  # the cache of `save_of`
         # Whether we are handing our data over before a shutdown. An ephemeral holder then beats none.
         self.draining = False
         # The versions for which that drain finds too few members -> whether that exact version is needed.
         self.unsecured: dict[Record, bool] = {}
-        # Artifacts whose newest version no live member holds (see `survivors`), each with its fallback
-        # version, or None if the artifact is lost.
-        self.fallbacks: dict[ArtifactKey, Record | None] = {}
+        self.fallbacks = fallbacks
+        self.current = fallbacks.current
 
     # --- holders ----------------------------------------------------------------------------------
-
-    def current(self, newest: Record) -> Record | None:
-        """Return the current version: `newest` or its fallback; None if the artifact is lost."""
-        return self.fallbacks.get(newest.key, newest)
 
     def is_lost(self, key: ArtifactKey) -> bool:
         """Return whether no version of an artifact can be downloaded any more.
@@ -185,8 +167,13 @@ class Placement:
         """Return the members of a version's save, among the records that this peer knows."""
         # Callers go through the files of a save in turn, which would take quadratic time without this cache.
         if self._last_save.missing or self._last_save.files.get(record.name) != record:
-            self._last_save = members_of(record, lambda name: self._older(record.key._replace(name=name)))
+            self._last_save = members_of(
+                record, lambda name: self._history_of(record.key._replace(name=name))
+            )
         return self._last_save
+
+    def _history_of(self, key: ArtifactKey) -> Iterable[Record]:
+        return self._older_records.known(key).values()
 
     def living(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """Return those of these peers that are alive or only suspected."""
@@ -196,10 +183,10 @@ class Placement:
     def staying(self, peers: Iterable[PeerId]) -> list[Candidate]:
         """Return those of these peers that we may rely on: alive, not leaving, and on another disk."""
         our_domain = self._rules.myself().place
-        members = self._known_members(self.living(peers))
+        members = self.known_members(self.living(peers))
         return [member for member in members if not member.leaving and member.place != our_domain]
 
-    def _known_members(self, peers: Iterable[PeerId]) -> Iterator[Candidate]:
+    def known_members(self, peers: Iterable[PeerId]) -> Iterator[Candidate]:
         """Look these peers up one by one, and skip the unknown ones."""
         return filter(None, map(self._rules.candidate, peers))
 
@@ -253,7 +240,7 @@ class Placement:
         a pledge of 8. If we lack that record, we send the record of 5, and the peer compares the two itself.
         """
         newest = self._catalog.get(record.key) or record
-        known_records = (record, newest, *self._older(record.key))
+        known_records = (record, newest, *self._history_of(record.key))
         continuing_roots = {
             later.root
             for later in known_records
@@ -275,7 +262,7 @@ class Placement:
     def incumbents(self, record: Record) -> Incumbents:
         """Return (node, its highest sequence) for each holder of any version of the artifact, us included."""
         sequences = self._replica_map.latest_held(record.key.hash)
-        our_sequence = self.held_sequence(record.key)
+        our_sequence = self._versions.held_sequence(record.key)
         if our_sequence:
             sequences[self._me] = our_sequence
         return tuple(sequences.items())
@@ -292,18 +279,13 @@ class Placement:
     def is_unplaced(self, newest: Record) -> bool:
         """Return whether we lack a listed version that has fewer replicas than `copies`, and is not lost."""
         current = self.current(newest)
-        if current is None or self.held_sequence(newest.key) >= current.sequence:
+        if current is None or self._versions.held_sequence(newest.key) >= current.sequence:
             return False
         if self._catalog.unlisted(newest):
             return False
         holders = self.staying(peer for peer in self._replica_map.confirmed(current) if peer != newest.signer)
         domains = {holder.place for holder in holders}
         return len(domains) < self._rules.settings.copies_of(newest.kind)
-
-    def held_sequence(self, key: ArtifactKey) -> int:
-        """Return the sequence of the newest version held here; 0 if there is none."""
-        held = self._versions.visible(key)
-        return 0 if held is None else held.sequence
 
     def held_version(self, entry: bytes) -> Record | None:
         """Return our own visible copy of the version that an entry names, or of a later one."""
@@ -336,7 +318,7 @@ class Placement:
     def holders(self, record: Record) -> list[PeerId]:
         """Like `confirmed`, including this peer."""
         holders = [peer for peer in self.confirmed(record) if peer != self._me]
-        if self.held_sequence(record.key) >= record.sequence:
+        if self._versions.held_sequence(record.key) >= record.sequence:
             holders.append(self._me)
         return holders
 
@@ -363,14 +345,14 @@ class Placement:
 
     def on_nodes(self, record: Record, holders: Iterable[Candidate], *, as_ours: bool = False) -> list[Copy]:
         """Describe the copies that these members have of a version; `as_ours`, as if we were its author."""
-        author = self._rules.myself() if as_ours else self._author_of(record)
+        author = self._rules.myself() if as_ours else self.author_of(record)
         return [Copy(holder.place, _as_holder(holder, author, record)) for holder in holders]
 
     def with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
         """Like `on_nodes`, with the bucket's copy."""
         return [*self.on_nodes(record, holders), Copy(BUCKET, self.in_bucket(record))]
 
-    def _other_domains(self, record: Record) -> set[Hashable]:
+    def other_domains(self, record: Record) -> set[Hashable]:
         """Return the other failure domains whose copies count for repair."""
         alive = self._membership.alive()
         # Count a recently lost peer too: it usually comes back.
@@ -379,12 +361,12 @@ class Placement:
             for peer in self._replica_map.confirmed(record)
             if peer in alive or self._rules.is_remembered(peer)
         )
-        copies = self.on_nodes(record, self._known_members(peers))
+        copies = self.on_nodes(record, self.known_members(peers))
         if self.bucket.has(record):
             copies.append(Copy(BUCKET, Holder.BUCKET_LISTED))
         return useful_domains(Purpose.REPAIR, copies) - {self._rules.myself().place}
 
-    def _author_of(self, record: Record) -> Candidate | None:
+    def author_of(self, record: Record) -> Candidate | None:
         """Return the member that has the name of a version's author; None if no such member is known."""
         author = self._membership.peer_named(record.origin)
         if author is None:
@@ -393,16 +375,7 @@ class Placement:
 
     def copies(self, record: Record) -> int:
         """Return the number of other failure domains that hold this or a later version."""
-        return len(self._other_domains(record))
-
-    def awaited_copies(self, record: Record) -> int:
-        """Return the number of awaited holders that `copies` leaves out.
-
-        An *awaited* holder is offline but expected back, as in a reboot, so its copy is not replaced yet.
-        `copies` counts it only during a grace period (`is_remembered`).
-        """
-        uncounted = [peer for peer in self._rules.awaited(record) if not self._rules.is_remembered(peer)]
-        return len(uncounted)
+        return len(self.other_domains(record))
 
     def is_lasting(self, peer: PeerId) -> bool:
         """Return whether a member is known and not ephemeral."""
@@ -416,7 +389,9 @@ class Placement:
         selects the row of `required_copies.NEEDS` that says how many copies are enough.
         """
         holders = self.staying(self.confirmed(record))
-        holds_replica = record.origin != self._name and self.held_sequence(record.key) >= record.sequence
+        holds_replica = (
+            record.origin != self._name and self._versions.held_sequence(record.key) >= record.sequence
+        )
         if holds_replica and not self._rules.is_leaving:
             holders.append(self._rules.myself())
         return are_enough(purpose, self.with_bucket(record, holders))
@@ -450,13 +425,13 @@ class Placement:
 
     def is_spared(self, peer: PeerId, record: Record) -> bool:
         """Return whether a chosen holder need not get a copy: it is a spot without one, and `skips_spots`."""
-        if not self._is_spot(peer, record.kind) or not self.skips_spots(record):
+        if not self.is_spot(peer, record.kind) or not self.skips_spots(record):
             return False
         return peer not in self._holders_of_current(record)
 
     def attainable(self, record: Record) -> int:
         """Return how many of the wanted copies are possible with the members that are alive now."""
-        domains = self._other_domains(record)
+        domains = self.other_domains(record)
         domains.update(receiver.place for receiver in self.receivers(record))
         if self.bucket.takes(record.kind) or self.bucket.serves(record):
             domains.add(BUCKET)
@@ -497,42 +472,20 @@ class Placement:
         me = self._rules.myself()
         if not me.zone or me.ephemeral or not self._rules.settings.copies_of(record.kind):
             return False
-        others = list(self._known_members(holders))
-        author_zone = self._author_zone(record, others)
+        others = list(self.known_members(holders))
+        author_zone = self.author_zone(record, others)
         if not me.is_outside(author_zone):
             return False
         return not any(member.is_outside(author_zone) and not member.ephemeral for member in others)
 
-    def _author_zone(self, record: Record, others: Iterable[Candidate]) -> str:
+    def author_zone(self, record: Record, others: Iterable[Candidate]) -> str:
         """Return the author's zone, given the other holders."""
-        author = self._author_of(record)
+        author = self.author_of(record)
         if author is not None:
             return author.zone
         # The author is long gone, and its zone forgotten. Assume the zone that all other holders are in.
         zones = {member.zone for member in others if member.zone and not member.ephemeral}
         return zones.pop() if len(zones) == 1 else ""
-
-    def successors(self, record: Record) -> list[PeerId]:
-        """Return the lasting nodes that could take over our copy if it is the last outside the author's zone.
-
-        The chosen holders come first.
-        """
-        me = self._rules.myself()
-        copies = self._rules.settings.copies_of(record.kind)
-        if not me.zone or not copies or self._catalog.is_unlisted(record.key):
-            return []
-        others = self.staying(self.confirmed(record))
-        author_zone = self._author_zone(record, others)
-        if not me.is_outside(author_zone):
-            return []
-        for holder in others:
-            is_as_durable_as_ours = me.ephemeral or not holder.ephemeral
-            if is_as_durable_as_ours and holder.is_outside(author_zone):
-                return []
-        lasting = self.staying(member.peer for member in self.receivers(record) if not member.ephemeral)
-        chosen = self._rules.pullers(record)
-        outside = [member.peer for member in lasting if member.is_outside(author_zone)]
-        return sorted(outside, key=lambda peer: peer not in chosen)
 
     def is_responsible_for(self, record: Record) -> bool:
         """Return whether this peer is responsible for repairing this version's copy count.
@@ -562,7 +515,7 @@ class Placement:
             return True  # Without a link we cannot know.
         return self._replica_map.has_copy(author, record)
 
-    # --- offers -----------------------------------------------------------------------------------
+    # --- receivers --------------------------------------------------------------------------------
 
     def receivers(self, record: Record) -> list[Candidate]:
         """Return the live peers that we may push this version to, whether or not they already hold it."""
@@ -588,166 +541,17 @@ class Placement:
 
         To *offload* a version, the author deleted its file, and relied on the cluster to keep it.
         """
-        author = self._author_of(record)
+        author = self.author_of(record)
         if author is None or not record.life.offloaded:
             return None
         if self.staying([author.peer]) and may_push(self._rules.myself(), author, record.kind):
             return author
         return None
 
-    def offer_to_skipped(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
-        """Offer a version to the nodes that repair skips, because a caller waits for `copies`.
-
-        Repair skips the chosen spots (`skips_spots`), and the nodes that would replace an offline holder that
-        is expected back. Only as many get an offer as the other chosen holders fall short of `copies`. Peers
-        in `tried` get none, and those that get one are added to it.
-        """
-        chosen = self._rules.holders_without_waiting(record)
-        alive = self.living(member.peer for member in chosen if member.peer != self._me)
-        pullers = self._rules.pullers(record)
-        untried = (peer for peer in alive if peer not in tried)
-        skipped = [peer for peer in untried if peer not in pullers or self._is_spot(peer, record.kind)]
-        out: Out = []
-        expected_copies = len(alive) - len(skipped)
-        shortfall = max(0, copies - expected_copies)
-        for peer in skipped[:shortfall]:
-            tried[peer] = None
-            out += self.offer_to(peer, record, insist=True)
-        return out
-
-    def outside_receivers(self, record: Record) -> list[PeerId]:
-        """Return the lasting nodes that could hold the missing copy outside the author's zone.
-
-        Empty if that copy exists, is not wanted, or is another peer's responsibility.
-        """
-        author = self._author_of(record)
-        if author is None or not author.zone or not self._rules.settings.copies_of(record.kind):
-            return []
-        if self._has_copy_outside(record, author.zone):
-            return []
-        if self._rules.plan(record.kind).interval == NEVER or not self.is_responsible_for(record):
-            return []
-        if self._rules.census_of(record).is_confined(author.zone):
-            return []  # Spares a cluster with one zone the search below, for every version in every cycle.
-        return [
-            member.peer
-            for member in self.receivers(record)
-            if member.is_outside(author.zone) and not member.ephemeral
-        ]
-
-    def _has_copy_outside(self, record: Record, zone: str) -> bool:
-        """Return whether a holder outside `zone` is alive, only recently lost, or expected back."""
-        alive = self._membership.alive()
-        holders = [peer for peer in self.holders(record) if peer in alive or self._rules.is_remembered(peer)]
-        holders += self._rules.awaited(record)
-        return any(member.is_outside(zone) for member in self._known_members(holders))
-
-    def offer_outside(self, record: Record, insist: bool) -> Out:
-        """Offer a version to one of `outside_receivers`, preferring a chosen holder unless `insist`."""
-        receivers = self.outside_receivers(record)
-        chosen = self._rules.pullers(record)
-        if not receivers:
-            return []
-        chosen_receivers = [peer for peer in receivers if peer in chosen]
-        if chosen_receivers and not insist:
-            receivers = chosen_receivers
-        peer = receivers[self._rng.getrandbits(_DRAW_BITS) % len(receivers)]
-        return self.offer_to(peer, record, insist=peer not in chosen)
-
-    def offer_to(
-        self, peer: PeerId, record: Record, insist: bool, priority: str = "normal", backup: bool = True
-    ) -> Out:
-        """Offer a version to one peer. `insist`: it takes the version even if it was not chosen.
-
-        Without `backup`, the peer keeps its copy like one that a user has requested there.
-        """
-        offer = Offer(entry_of(record), PRIORITIES.index(priority), asked=insist, rate=0, backup=backup)
-        return self._unsent.say(peer, News((record.packed,))) + self._unsent.say(peer, offer)
-
-    def _is_spot(self, peer: PeerId, kind: str) -> bool:
+    def is_spot(self, peer: PeerId, kind: str) -> bool:
+        """Return whether a member is ephemeral, and would hold this live kind only as a backup."""
         candidate = self._rules.candidate(peer)
         return candidate is not None and is_spot(candidate, kind)
-
-    def offer(
-        self,
-        record: Record,
-        count: int,
-        tried: dict[PeerId, None],
-        insist: bool,
-        linked: bool = False,
-        backup: bool = True,
-    ) -> Out:
-        """Offer a version to up to `count` peers that lack it and are not in `tried`; add them to `tried`.
-
-        `insist`: also offer it to peers that the placement rules did not choose, at high priority.
-        `linked`: offer it only to peers with an open link, which can download it immediately.
-        """
-        covered_domains = self._other_domains(record)
-        chosen = self._rules.pullers(record)
-        pool: dict[PeerId, Candidate] = {}
-        for receiver in self.receivers(record):
-            if receiver.peer in tried or receiver.place in covered_domains:
-                continue
-            if not insist and receiver.peer not in chosen:
-                continue
-            if linked and not self._dialing.linked(receiver.peer):
-                continue
-            pool[receiver.peer] = receiver
-
-        priority = self._offer_priority(insist)
-        out: Out = []
-        for peer in self._rank_receivers(record, pool.values(), insist):
-            if count <= 0:
-                break
-            if pool[peer].place in covered_domains:
-                continue  # A node that shares its disk has just got an offer.
-            covered_domains.add(pool[peer].place)
-            tried[peer] = None
-            count -= 1
-            out += self.offer_to(peer, record, insist, priority, backup)
-        return out
-
-    def _offer_priority(self, insist: bool) -> str:
-        if not insist:
-            return "normal"
-        return "critical" if self.draining else "high"
-
-    def _rank_receivers(self, record: Record, receivers: Collection[Candidate], insist: bool) -> list[PeerId]:
-        """Return the receivers in the order in which `offer` tries them."""
-        drawn_order = self.in_order_of_offers(record, receivers)
-        if insist:
-            return drawn_order
-        census = self._rules.census_beyond_keep(record)
-        if not census.releasing:
-            return drawn_order
-        # Use a fixed order: the next cycle must choose the same node, which may still be downloading.
-        return [member.peer for member in census.rank_holders(record.key.hash, record.origin, receivers)]
-
-    def had_no_room(self, key: ArtifactKey, peer: PeerId) -> None:
-        """Note that a peer declined an offer for its size, so that others get the next ones."""
-        put_newest(self._declined, (key, peer), None, _MAX_DECLINED)
-
-    def in_order_of_offers(self, record: Record, receivers: Iterable[Candidate]) -> list[PeerId]:
-        """Order the receivers, the best holder first; equal ones by a weighted draw."""
-        pool = {member.peer: member for member in receivers}
-        chosen = self._rules.pullers(record)
-
-        def drawbacks(peer: PeerId) -> tuple[bool, ...]:
-            """Return the sort key: what speaks against this receiver, the gravest first."""
-            member = pool[peer]
-            return (
-                (record.key, peer) in self._declined,
-                member.leaving,
-                member.name == record.origin,
-                member.ephemeral,
-                peer not in chosen,
-                not selects(member, record),
-                member.crowded,
-            )
-
-        weights = {peer: push_weight(member).value for peer, member in pool.items()}
-        shuffled = sample(weights, len(pool), self._rng)
-        return sorted(shuffled, key=drawbacks)
 
 
 def _as_holder(member: Candidate, author: Candidate | None, record: Record) -> Holder:

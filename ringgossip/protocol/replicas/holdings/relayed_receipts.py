@@ -18,6 +18,7 @@ The relay rate-limits each sender, and A rejects late or repeated messages by th
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 
 from ringgossip._base.bounded import put_newest
@@ -78,20 +79,12 @@ class _Reported:
 class RelayedReceipts:
     """The state machine for all three roles of relayed announcements: holder, origin and relay."""
 
-    def __init__(
-        self,
-        context: Context,
-        certificate: Callable[[PeerId], NodeCertificate | None],
-        booked: Callable[[PeerId], Iterable[bytes]],
-        counted: Callable[[], Iterable[PeerId]],
-    ) -> None:
-        """`booked` and `counted` read from the replica map who holds the artifacts that we have published.
-
-        `booked` returns one peer's entries of those artifacts, and `counted` all peers that have any.
-        """
+    def __init__(self, context: Context, certificate: Callable[[PeerId], NodeCertificate | None]) -> None:
+        """`certificate` returns a peer's certificate, unless it is unknown or revoked."""
         self._cluster = context.cluster
         self._signer = context.signer
         self._me = context.signer.certificate.peer_id
+        self._name = context.signer.certificate.name
         self._rng = context.rng
         self._inventory = context.inventory
         self._linked_peers = context.dialing.peers
@@ -100,10 +93,10 @@ class RelayedReceipts:
         self._is_refused = context.membership.is_refused
         self._peer_named = context.membership.peer_named
         self._certificate = certificate
-        self._our_entries_held_by = booked
-        self._holders_of_ours = counted
+        self._catalog = context.catalog
+        self._replica_map = context.replica_map
         self._interval = context.settings.replicas.compare_interval
-        self._holders_cache = Survey[list[PeerId]]()  # caches `counted()` if there are very many artifacts
+        self._holders_cache = Survey[list[PeerId]]()  # caches `_holders_of_ours` among many artifacts
         self._last_message_number = 0
         self._round_at = context.started_at + self._interval * context.rng.random()
         # As a holder, per origin: pending updates, when they may be sent, and when our list was last sent.
@@ -115,6 +108,16 @@ class RelayedReceipts:
         self._heard: dict[PeerId, tuple[int, int]] = {}  # (boot, number) of a peer's last accepted message
         # As a relay, per sender: (tokens left, time of the last refill).
         self._budget: dict[PeerId, tuple[float, float]] = {}
+
+    def _holders_of_ours(self) -> Iterable[PeerId]:
+        """Return the peers that are recorded as holding any artifact that we have published."""
+        our_artifacts = self._catalog.authored(self._name).keys()
+        return self._replica_map.counted(our_artifacts)
+
+    def _our_entries_held_by(self, holder: PeerId) -> Iterable[bytes]:
+        """Return the versions of our own artifacts that a peer is recorded as holding."""
+        is_ours = partial(self._catalog.is_by, self._name)
+        return self._replica_map.booked(holder, is_ours)
 
     # --- links ------------------------------------------------------------------------------
 

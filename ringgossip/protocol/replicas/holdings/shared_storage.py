@@ -91,8 +91,10 @@ class SharedStorage:
         self._membership = context.membership
         self._dialing = context.dialing
         self._rules = context.rules
+        self._wants = context.wants
         self._replica_map = context.replica_map
         self._placement = context.placement
+        self._versions = context.versions
         self._rng = context.rng
         self._shown: dict[ArtifactKey, _CheckedFile] = {}  # versions that are readable on the shared disk
         # Artifacts that local users requested; they are exposed regardless of this node's role.
@@ -149,11 +151,11 @@ class SharedStorage:
         zone_has_source = any(map(rules.is_inside, self._placement.sources(record)))
         if zone_has_source:
             return []
-        return [peer for peer in rules.pullers(record) if rules.is_inside(peer)]
+        return [peer for peer in self._wants.pullers(record) if rules.is_inside(peer)]
 
     def _may_show(self, record: Record) -> bool:
         """Return whether this version is still listed and we have no copy of our own."""
-        if self._placement.held_sequence(record.key) >= record.sequence or not self.shares():
+        if self._versions.held_sequence(record.key) >= record.sequence or not self.shares():
             return False
         newest = self._catalog.get(record.key)
         return newest is not None and not self._catalog.unlisted(newest)
@@ -162,7 +164,7 @@ class SharedStorage:
         """Return whether to show a version: a user requested it, or a group member downloads it for us."""
         if not self._may_show(record):
             return False
-        verdict = self._rules.wanting(record)
+        verdict = self._wants.wanting(record)
         is_left_to_mate = isinstance(verdict, No) and verdict.code == "storage_group"
         return is_left_to_mate or record.key in self._requested
 
@@ -334,7 +336,7 @@ class SharedStorage:
     def _give_up(self, record: Record) -> Out:
         """Treat this version as if we shared no disk, so that it is downloaded if wanted."""
         self._given_up[record.key] = record.sequence
-        if not self._rules.wanting(record):
+        if not self._wants.wanting(record):
             return []
         return [WantChanged(record, wanted=True, code="")]
 

@@ -11,7 +11,6 @@ A confirmed version stays sent even if its holders die; repair and drains (`redu
 Confirmations are not persisted: after a start, all our versions are unsent until their holders report them.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
@@ -21,6 +20,7 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
+from ringgossip.protocol.membership.remembered import RememberedMembers
 from ringgossip.protocol.policy.eligibility import may_push
 
 _MAX_VERSIONS: Final = 64  # per artifact; beyond that, neighbours are merged, which can only overstate a lag
@@ -52,16 +52,20 @@ def _merge_closest_pair(versions: list[_UnsentVersion]) -> None:
 class UnsentVersions:
     """Tracks the unsent versions, and who could take them. It has no timers and no effects."""
 
-    def __init__(self, context: Context, is_rejoining: Callable[[], bool]) -> None:
-        """`is_rejoining` returns whether we have yet to dial a member that we knew before our restart."""
+    def __init__(self, context: Context, remembered: RememberedMembers) -> None:
         self._context = context
         self._placement = context.placement
         self._rules = context.rules
-        self._is_rejoining = is_rejoining
+        self._wants = context.wants
+        self._remembered = remembered
         self._unsent: dict[ArtifactKey, list[_UnsentVersion]] = {}  # the oldest first
         self._under_way: dict[ArtifactKey, None] = {}  # those of them that a node or the bucket may expect
         # The highest confirmed sequence of each of our databases and JSON Lines files (`has_games`).
         self._last_sent: dict[ArtifactKey, int] = {}
+
+    def _is_rejoining(self) -> bool:
+        """Return whether we have yet to dial a member that we knew before our restart."""
+        return not self._remembered.all_failed()
 
     def __contains__(self, key: ArtifactKey) -> bool:
         return key in self._unsent
@@ -87,7 +91,7 @@ class UnsentVersions:
         """Return whether a version is listed, and the bucket or another live node is due to get it."""
         if self._context.catalog.is_unlisted(record.key):
             return False
-        pullers = self._placement.living(self._rules.pullers(record))
+        pullers = self._placement.living(self._wants.pullers(record))
         if self._placement.bucket.takes(record.kind):
             return True
         return any(peer != self._context.me for peer in pullers)

@@ -2,7 +2,7 @@
 
 Say that `copies` is 2, but only the trainer wants a database. A second node then holds it, although nothing
 there reads it. That is a *backup copy*. A node takes one if the placement rules have *chosen* it as a holder
-(`Rules.pullers`), or if another node offers it the copy. A version that other authors have outranked
+(`Wants.pullers`), or if another node offers it the copy. A version that other authors have outranked
 (`policy/ranking.py`) becomes a backup copy too.
 
 The machine's own work comes first:
@@ -60,6 +60,8 @@ class BackupCopies:
     def __init__(self, context: Context, *, guard: Guard, eviction: Eviction) -> None:
         self._context = context
         self._rules = context.rules
+        self._wants = context.wants
+        self._demand = context.demand
         self._versions = context.versions
         self._guard = guard
         self._eviction = eviction
@@ -118,19 +120,19 @@ class BackupCopies:
     def is_needless(self, record: Record) -> bool:
         """Return whether this would be a backup copy for which we are not chosen, and enough others exist.
 
-        The others include those of absent holders that are expected back (`Rules.awaited`), but not the
+        The others include those of absent holders that are expected back (`Wants.awaited`), but not the
         author's.
         """
         rules = self._rules
         placement = self._context.placement
-        if not rules.is_backup_copy(record):
+        if not self._demand.is_backup_copy(record):
             return False
-        is_chosen = self._context.me in rules.pullers(record)
+        is_chosen = self._context.me in self._wants.pullers(record)
         if is_chosen:
             return False
         holders = (peer for peer, _ in placement.incumbents(record) if peer != record.signer)
         other_disks = {holder.place for holder in placement.staying(holders)}
-        copies = len(other_disks) + len(rules.awaited(record))
+        copies = len(other_disks) + len(self._wants.awaited(record))
         # Those copies may all be outdated, while a node that is shutting down hands us the latest version.
         is_version_held = bool(placement.staying(placement.confirmed(record)))
         return is_version_held and copies >= max(1, rules.settings.copies_of(record.kind))
@@ -144,7 +146,7 @@ class BackupCopies:
         """Return the size of the largest wanted model whose download has failed on our disk."""
         largest = 0
         for _, record, _ in self._context.transfer.progress.refused():
-            if KINDS[record.kind].essential and not self._rules.is_backup_copy(record):
+            if KINDS[record.kind].essential and not self._demand.is_backup_copy(record):
                 largest = max(largest, record.size)
         return largest
 
@@ -157,7 +159,7 @@ class BackupCopies:
 
     def holders_changed(self, record: Record, now: float) -> None:
         """Schedule a check of whether we are chosen for an artifact."""
-        if record.key not in self._to_check and self._rules.is_backup_copy(record):
+        if record.key not in self._to_check and self._demand.is_backup_copy(record):
             self._to_check[record.key] = None
             self._check_at = min(self._check_at, now + _CHECK_DELAY)
 
@@ -168,14 +170,14 @@ class BackupCopies:
             # We started during its absence. Until it lists its copies, they would seem to be missing.
             self._learn_at = min(self._learn_at, now + _LEARNING_POLL)
             self._learn_until = now + _LEARNING_TIMEOUT
-        for key in self._rules.asked():
+        for key in self._demand.asked():
             if self._versions.visible(key) is not None:
                 continue  # Our copy is made already.
             if not context.replica_map.has_any_version(peer, key.hash):
                 continue
             newest = context.catalog.get(key)
             if newest is not None and self.is_needless(newest):
-                self._rules.forget(key)  # Drop the request, which came from another node's repair or stop.
+                self._demand.forget(key)  # Drop the request, which came from another node's repair or stop.
                 self._rules.reconsider(newest, now)
 
     def removed(self, removal: RemoveCopy, now: float) -> None:
@@ -223,7 +225,7 @@ class BackupCopies:
                 continue
             removal = RemoveCopy(record, Cause.NO_ROOM, "this machine needs the room of its backup copies")
             if self._eviction.lacks_holders(removal, now):
-                if self._rules.is_backup_copy(record) and not self._rules.fits(record.kind, still_needed):
+                if self._demand.is_backup_copy(record) and not self._rules.fits(record.kind, still_needed):
                     self._stuck.append(record)
                 continue
             requests = self._eviction.release(removal, now)
@@ -272,12 +274,12 @@ class BackupCopies:
         newest = self._context.catalog.get(key)
         if newest is None or self._context.catalog.unlisted(newest):
             return []
-        if not self._rules.is_backup_copy(newest):
+        if not self._demand.is_backup_copy(newest):
             return []
         held = self._versions.held(key)
-        is_chosen = self._context.me in self._rules.pullers(newest)
+        is_chosen = self._context.me in self._wants.pullers(newest)
         if is_chosen:
-            if not held and self._rules.wants_now(newest, now):
+            if not held and self._wants.wants_now(newest, now):
                 return [WantChanged(newest, wanted=True, code="")]
             return []
         if not held:
@@ -291,7 +293,7 @@ class BackupCopies:
     def _cancel_needless_download(self, newest: Record) -> Out:
         """Cancel our first download of an artifact, if we volunteered for it and enough copies exist."""
         is_downloading = self._context.transfer.wanted(newest.key) is not None
-        is_voluntary = is_downloading and not self._rules.is_asked(newest)
+        is_voluntary = is_downloading and not self._demand.is_asked(newest)
         if is_voluntary and self.is_needless(newest):
             return [WantChanged(newest, wanted=False, code="not_wanted")]
         return []

@@ -188,9 +188,13 @@ class Drain:
         self._context = context
         self._settings = context.settings.replicas
         self._rules = context.rules
+        self._wants = context.wants
         self._placement = context.placement
+        self._offering = context.offering
+        self._versions = context.versions
         self._guard = guard
         self._older_versions = older_versions
+        self._older_records = context.older_records
         self._repair = repair
         self._unsent = unsent
         self._is_uploading = is_uploading  # to the bucket; a drain waits for that too
@@ -503,7 +507,7 @@ class Drain:
         has_sequence_conflict = record != newest and record.sequence == newest.sequence
         if has_sequence_conflict and not is_replicated_when_old(record):
             return True  # Its author has signed another version with this sequence.
-        if record.sequence <= self._older_versions.ended_at(newest):
+        if record.sequence <= self._older_records.ended_at(newest):
             return True  # Its name ended, and was published again.
         return self._target_copies(record) == 0
 
@@ -516,7 +520,7 @@ class Drain:
         record = item.record
         if not self._context.inventory.holds(record):
             # A node that relied on this version now relies on our later one.
-            has_later = self._placement.held_sequence(record.key) > record.sequence
+            has_later = self._versions.held_sequence(record.key) > record.sequence
             if item.is_exact or not has_later:
                 return False
         is_old_model = item.is_exact and not is_replicated_when_old(record)
@@ -731,7 +735,7 @@ class Drain:
         announced_copies = placement.with_bucket(record, holders)
         if any(copy.holder & (Holder.CONSUMER | READABLE_BUCKET) for copy in announced_copies):
             return False
-        downloaders = self._linked_and_staying(self._rules.pullers(record))
+        downloaders = self._linked_and_staying(self._wants.pullers(record))
         future_copies = placement.on_nodes(record, downloaders)
         return any(copy.holder is Holder.CONSUMER for copy in future_copies)
 
@@ -899,7 +903,7 @@ class Drain:
         ]
         if not untried:
             return None
-        return self._placement.in_order_of_offers(item.record, untried)[0]
+        return self._offering.in_order_of_offers(item.record, untried)[0]
 
     def _offer(self, item: _Item) -> Out:
         """Offer a version to its `_next_receiver`; return [] if there is none."""
@@ -909,13 +913,13 @@ class Drain:
             return []
         item.tried[peer] = False  # It has not declined yet.
         if not self._is_earlier(item):
-            return self._placement.offer_to(peer, record, insist=True, priority="critical")
+            return self._offering.offer_to(peer, record, insist=True, priority="critical")
         out: Out = []
         if not is_replicated_when_old(record):
             # A peer keeps an old version of a model only if it also holds the newest, so offer that first.
             newest = self._context.catalog.get(record.key)
             if newest is not None:
-                out += self._placement.offer_to(peer, newest, insist=True)
+                out += self._offering.offer_to(peer, newest, insist=True)
         out += self._context.unsent.say(peer, EarlierOffer(record.packed, needed=True))
         return out
 

@@ -34,10 +34,11 @@ class _Copy:
 
 
 class ZoneHandover:
-    """The state machine that offers these versions to `Placement.successors`, one peer at a time."""
+    """The state machine that offers these versions to `Offering.successors`, one peer at a time."""
 
     def __init__(self, context: Context) -> None:
         self._placement = context.placement
+        self._offering = context.offering
         self._versions = context.versions
         self._serving = context.serving
         self._timeout = context.settings.replicas.drain_patience
@@ -52,7 +53,7 @@ class ZoneHandover:
         """Find the versions that need a successor."""
         self._copies = {}
         for record in self._versions.all_visible():
-            if self._placement.successors(record):
+            if self._offering.successors(record):
                 self._copies[record.key] = _Copy(record)
 
     def end(self) -> None:
@@ -74,7 +75,7 @@ class ZoneHandover:
         offers: Out = []
         handed_over = []
         for key, copy in list(islice(self._copies.items(), _MAX_IN_FLIGHT)):
-            successors = self._placement.successors(copy.record)
+            successors = self._offering.successors(copy.record)
             willing = [peer for peer in successors if peer not in copy.declined_by]
             if willing:
                 offers += self._offer_if_due(copy, willing, now)
@@ -97,4 +98,4 @@ class ZoneHandover:
             return []
         successor = min(successors, key=copy.last_offer_to)
         copy.offered_at[successor] = now
-        return self._placement.offer_to(successor, copy.record, insist=True)
+        return self._offering.offer_to(successor, copy.record, insist=True)

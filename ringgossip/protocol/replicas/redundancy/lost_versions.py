@@ -30,9 +30,9 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, SurvivorChanged, Tell, WantChanged
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
-from ringgossip.protocol.replicas.holdings.placement import Placement
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of, version_of
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from ringgossip.protocol.replicas.redundancy.repair import Repair
@@ -48,13 +48,12 @@ class Substitution:
     """Applies the decisions of `LostVersions` to downloads."""
 
     def __init__(
-        self, catalog: Catalog, flags: PersistedFlags, versions: Versions, placement: Placement
+        self, catalog: Catalog, flags: PersistedFlags, versions: Versions, fallbacks: Fallbacks
     ) -> None:
         self._catalog = catalog
         self._flags = flags
         self._versions = versions
-        self._placement = placement
-        self._fallbacks = placement.fallbacks
+        self._fallbacks = fallbacks
 
     def substitute(self, record: Record) -> Record | None:
         """Return the version to download when `record` is wanted: itself, or its fallback.
@@ -74,7 +73,7 @@ class Substitution:
         fallback = self._fallbacks[record.key]
         if fallback is None or self._flags.is_evicted(fallback):
             return None
-        if self._placement.held_sequence(record.key) >= fallback.sequence:
+        if self._versions.held_sequence(record.key) >= fallback.sequence:
             return None
         return fallback
 
@@ -87,12 +86,13 @@ class LostVersions:
         context: Context,
         older_versions: OlderVersionLookup,
         repair: Repair,
-        earlier: OlderVersionRepair,
+        older_version_repair: OlderVersionRepair,
     ) -> None:
         self._catalog = context.catalog
         self._membership = context.membership
         self._dialing = context.dialing
         self._rules = context.rules
+        self._wants = context.wants
         self._inventory = context.inventory
         self._versions = context.versions
         self._replica_map = context.replica_map
@@ -100,7 +100,7 @@ class LostVersions:
         self._older_versions = older_versions
         self._transfer = context.transfer
         self._repair = repair
-        self._older_version_repair = earlier
+        self._older_version_repair = older_version_repair
         self._fallbacks = context.placement.fallbacks
         # Artifacts that may have lost their last holder -> end of the grace period, earliest first.
         self._suspects: dict[ArtifactKey, float] = {}
@@ -354,11 +354,11 @@ class LostVersions:
     def _has_any_holder(self, key: ArtifactKey) -> bool:
         """Return whether we or a living member hold any version of an artifact."""
         holders = self._replica_map.latest_held(key.hash)
-        return bool(self._placement.held_sequence(key) or self._placement.living(holders))
+        return bool(self._versions.held_sequence(key) or self._placement.living(holders))
 
     def _download_if_wanted(self, newest: Record, now: float) -> Out:
         """Request a download if we want the artifact. `Substitution` swaps in the fallback, if any."""
-        if self._rules.wants_now(newest, now):
+        if self._wants.wants_now(newest, now):
             return [WantChanged(newest, wanted=True)]
         return []
 

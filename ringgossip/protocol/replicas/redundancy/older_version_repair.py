@@ -43,9 +43,9 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import rendezvous, selects
+from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
-from ringgossip.protocol.replicas.redundancy.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.protocol.replicas.removal.guard import Guard
 from ringgossip.protocol.requests.answers import Short
@@ -137,7 +137,7 @@ class OlderVersionRepair:
         older_versions: OlderVersionLookup,
         guard: Guard,
         eviction: Eviction,
-        awaiting: AbsentHolders,
+        absent_holders: AbsentHolders,
         flags: flag_rows.FlagRows,
     ) -> None:
         self._me = context.membership.me
@@ -145,15 +145,17 @@ class OlderVersionRepair:
         self._membership = context.membership
         self._outbox = context.unsent  # sends a message, and first requests a link if there is none
         self._rules = context.rules
+        self._wants = context.wants
         self._versions = context.versions
         self._endings = context.endings  # knows whether a version has expired or was withdrawn
         self._replica_map = context.replica_map
         self._placement = context.placement
         self._transfer = context.transfer
         self._older_versions = older_versions
+        self._older_records = context.older_records
         self._guard = guard  # lists our copies that have data which the newest version may lack
         self._eviction = eviction
-        self._absent_holders = awaiting
+        self._absent_holders = absent_holders
         # artifact -> `_removal_key` -> why we removed it
         self._removal_reasons = flag_rows.removed_versions(flags)
         self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
@@ -211,7 +213,7 @@ class OlderVersionRepair:
         return [
             _OlderCopy(record, newest)
             for record, newest in self._guard.irreplaceable()
-            if record.sequence > self._older_versions.ended_at(newest)
+            if record.sequence > self._older_records.ended_at(newest)
         ]
 
     def _last_whole_saves(self) -> list[_OlderCopy]:
@@ -503,7 +505,7 @@ class OlderVersionRepair:
             if self._rules.is_leaving:
                 return "status"  # Decline: a sender that is shutting down would rely on "present" as a copy.
             return "present"
-        if record.sequence <= self._older_versions.ended_at(newest):
+        if record.sequence <= self._older_records.ended_at(newest):
             return "expired"  # The name was unlisted since.
         if self._endings.is_outlived(record):
             return "expired"  # This earlier file has passed its lifetime.
@@ -614,7 +616,7 @@ class OlderVersionRepair:
         """
         key = record.key
         newest = self._catalog.get(key)
-        held_sequence = self._placement.held_sequence(key)
+        held_sequence = self._versions.held_sequence(key)
         if held_sequence == record.sequence:
             return True  # It would overwrite our newest copy, which has the same sequence.
         if newest is None or KINDS[key.kind].live:
@@ -622,7 +624,7 @@ class OlderVersionRepair:
         if held_sequence >= newest.sequence:
             return False
         is_newest_available = self._placement.current(newest) == newest
-        return is_newest_available and bool(self._rules.wanting(newest))
+        return is_newest_available and bool(self._wants.wanting(newest))
 
     def removed(self, removal: RemoveCopy) -> Out:
         """Handle the removal of a copy: end its hand-over, and remember why it was removed."""

@@ -110,7 +110,9 @@ class Repair:
         self._due_at_backups = due_at_backups
         self._settings = context.settings.replicas
         self._placement = context.placement
+        self._offering = context.offering
         self._rules = context.rules
+        self._wants = context.wants
         self._versions = context.versions
         self._serving = context.serving
         self._rng = context.rng
@@ -147,7 +149,7 @@ class Repair:
         missing_urgent = self._rules.plan(record.kind).copies - item.copies
         if missing_urgent <= 0:
             return []
-        return self._placement.offer(record, missing_urgent, item.tried, insist=True)
+        return self._offering.offer(record, missing_urgent, item.tried, insist=True)
 
     def copied(self, key: ArtifactKey, now: float) -> Out:
         """Handle a peer's confirmation of a copy."""
@@ -225,7 +227,7 @@ class Repair:
         record = item.record
         wanted = self._placement.wanted(record)
         urgent = min(wanted, self._rules.plan(record.kind).copies)
-        not_awaited = wanted - self._placement.awaited_copies(record)
+        not_awaited = wanted - self._wants.awaited_copies(record)
         wanted_now = max(urgent, not_awaited)
         return max(0, wanted_now - item.copies)
 
@@ -256,7 +258,7 @@ class Repair:
             if record is None:
                 return self._end_cycle(now)
             self._recount(record, now)
-            if self._placement.outside_receivers(record):  # It needs a copy outside its author's zone.
+            if self._offering.outside_receivers(record):  # It needs a copy outside its author's zone.
                 self._confined[record] = self._confined_before.get(record, 0)
         self._scan_at = now + self._settings.scan_pause
         return []
@@ -355,14 +357,14 @@ class Repair:
         item.tried.clear()
         item.offered_at = now
         if self._chosen_holders_seem_unreachable(item, plan, now):
-            return self._placement.offer(item.record, missing, item.tried, insist=True, linked=True)
+            return self._offering.offer(item.record, missing, item.tried, insist=True, linked=True)
         missing_urgent = plan.copies - item.copies
         if missing_urgent > 0:
-            return self._placement.offer(item.record, missing_urgent, item.tried, insist=True)
+            return self._offering.offer(item.record, missing_urgent, item.tried, insist=True)
         if self._rules.census(item.record.kind).limiters:
             # Any further copy of a version beyond `keep:` would be evicted again.
-            return self._placement.offer(item.record, missing, item.tried, insist=False)
-        return self._placement.offer(item.record, max(1, plan.fanout), item.tried, insist=False)
+            return self._offering.offer(item.record, missing, item.tried, insist=False)
+        return self._offering.offer(item.record, max(1, plan.fanout), item.tried, insist=False)
 
     def _offer_outside_zone(self) -> Out:
         """Offer the versions that have lacked a copy outside their author's zone for a cycle.
@@ -383,7 +385,7 @@ class Repair:
         due.sort(key=lambda record: offer_numbers[record])
         out: Out = []
         for record in due[:_MAX_OFFERS_PER_CYCLE]:
-            out += self._placement.offer_outside(record, insist=offer_numbers[record] > _OUT_OF_REACH)
+            out += self._offering.offer_outside(record, insist=offer_numbers[record] > _OUT_OF_REACH)
             offer_numbers[record] += 1
         self._confined_before = offer_numbers
         return out

@@ -17,7 +17,6 @@ Nothing here is stored. After a restart or a reload, the code that writes the fo
 `Slot`) again.
 """
 
-from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
@@ -35,6 +34,7 @@ from ringgossip.protocol.catalog.pointing import Folder, IsThere
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.replicas.assignment.local_demand import content_of
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 
 _MAX_COUNTED: Final = 1000  # withheld versions that one call of `status` counts
@@ -46,11 +46,6 @@ class _Lack(NamedTuple):
 
     record: Record
     needs: tuple[Target, ...]
-
-
-def _content_of(record: Record) -> Target:
-    """Identify a version by kind, name and content hash, as a pointer identifies its target."""
-    return Target.of(record.kind, record.name, record.root.hex())
 
 
 def _is_newer_pointer(record: Record, delivered: Entry | None) -> bool:
@@ -75,23 +70,18 @@ class DeliveryNeeds:
         self._clock = context.clock
         self._flags = context.flags
         self._rules = context.rules
+        self._wants = context.wants
         self._transfer = context.transfer
         self._versions = context.versions
         self._choice = choice
         self._growing = growing
         self._lacking: dict[tuple[Folder, Slot], _Lack] = {}
-        self._needed: Counter[Target] = Counter()  # content -> how many paths need it
-
-    def is_needed(self, record: Record) -> bool:
-        """Return whether a folder waits for this content."""
-        if not self._needed or record.origin == self._name:
-            return False
-        return _content_of(record) in self._needed
+        self._demand = context.demand
 
     def clear(self) -> None:
         """Forget all paths, because the rules may have changed."""
         self._lacking.clear()
-        self._needed.clear()
+        self._demand.undelivered.clear()
 
     def checked(
         self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
@@ -122,11 +112,11 @@ class DeliveryNeeds:
 
     def _replace_needs(self, before: tuple[Target, ...], needs: tuple[Target, ...], now: float) -> Out:
         """Replace one path's needs `before` by `needs`, and start downloading those that are new."""
-        self._needed.update(needs)
-        self._needed.subtract(before)
+        self._demand.undelivered.update(needs)
+        self._demand.undelivered.subtract(before)
         for need in before:
-            if not self._needed[need]:
-                del self._needed[need]
+            if not self._demand.undelivered[need]:
+                del self._demand.undelivered[need]
         out: Out = []
         for need in needs:
             if need not in before:
@@ -169,7 +159,7 @@ class DeliveryNeeds:
         A version that is not due, but is on this node anyway, may still need its sidecars and its target.
         """
         if is_due:
-            yield _content_of(record)
+            yield content_of(record)
         elif self._choice.readable(record) != record:
             return  # The version is not here, and `keep:` may withhold it with its sidecars and target.
         # Sidecars are published as one *bundle*. These are the newest one, and ours for this version.
@@ -177,7 +167,7 @@ class DeliveryNeeds:
         if bundle is not None:
             was_never_here = not local_bundle and not self._flags.is_evicted(bundle)
             if is_due or was_never_here:
-                yield _content_of(bundle)
+                yield content_of(bundle)
         target = target_of(record)
         if target is None or not is_lacking:
             return
@@ -191,11 +181,11 @@ class DeliveryNeeds:
         out = Out()
         of_any_author = Slot(need.kind, origin="", name=need.name)
         for record in self._choice.listed(of_any_author):
-            if not self.is_needed(record):
+            if not self._demand.is_undelivered(record):
                 continue
             if self._has_keep_rule(record):
                 out += self._flags.forget_eviction(record.key)
-            if self._rules.wants_now(record, now):
+            if self._wants.wants_now(record, now):
                 out += self._transfer.want(record, now)
         return out
 
@@ -206,7 +196,7 @@ class DeliveryNeeds:
         """Return whether `keep:` is the reason why we do not download a version."""
         if not self._has_keep_rule(record):
             return False
-        verdict = self._rules.wanting(record)
+        verdict = self._wants.wanting(record)
         return isinstance(verdict, No) and verdict.code == "evicted"
 
     def problems(self) -> list[Problem]:

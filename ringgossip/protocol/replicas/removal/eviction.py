@@ -109,6 +109,8 @@ class Eviction:
         self._guard = guard
         self._dialing = context.dialing
         self._rules = context.rules
+        self._wants = context.wants
+        self._demand = context.demand
         self._flags = context.flags
         self._versions = context.versions
         self._serving = context.serving
@@ -191,7 +193,7 @@ class Eviction:
         if not self._relies_on_keepers(removal):
             return stand_ins
         if removal.cause is Cause.SURPLUS:
-            keepers = self._rules.pullers(removal.record)
+            keepers = self._wants.pullers(removal.record)
         else:
             linked = [peer for peer in stand_ins if self._dialing.linked(peer)]
             keepers = self._keepers(removal, linked)
@@ -654,7 +656,7 @@ class Eviction:
         """
         if not held.life.offloaded or not self._versions.is_ours(held):
             return False
-        return not self._rules.has_offloaded(held) and not self._flags.was_asked(held.key)
+        return not self._demand.has_offloaded(held) and not self._flags.was_asked(held.key)
 
     def _is_evicting(self, held: Record, now: float) -> bool:
         eviction = self._leaving.get(entry_of(held))

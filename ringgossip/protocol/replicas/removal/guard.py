@@ -31,6 +31,8 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.holdings.claims import NEEDS_OWN_FILE, Claim, blocking, claims_text
@@ -96,11 +98,9 @@ class Guard:
         context: Context,
         *,
         last_checkpoints: LastCheckpoints,
+        authorship: Authorship,
+        choice: Choice,
         needs_successor: Callable[[ArtifactKey], bool],
-        is_set_aside: Callable[[ArtifactKey], bool],
-        is_undelivered: Callable[[Record], bool],
-        is_being_signed: Callable[[Record], bool],
-        is_readable: Callable[[Record], bool],
     ) -> None:
         self._name = context.name
         self._catalog = context.catalog
@@ -112,10 +112,9 @@ class Guard:
         self._placement = context.placement
         self._last_checkpoints = last_checkpoints
         self._needs_successor = needs_successor
-        self._is_set_aside = is_set_aside
-        self._is_undelivered = is_undelivered
-        self._is_being_signed = is_being_signed
-        self._is_readable = is_readable  # here, or on a disk that we share
+        self._demand = context.demand
+        self._authorship = authorship
+        self._choice = choice
         self._pledges: dict[bytes, float] = {}  # entry -> when our pledge expires, earliest first
         self._collected: dict[Record, None] = {}  # databases that the local collector has read
 
@@ -161,12 +160,15 @@ class Guard:
             (Claim.LAST_OF_SERIES, self._last_checkpoints.is_last_of_series(record)),
             (Claim.SIDECARS, self._is_sidecar_of_held_file(record)),
             (Claim.PLEDGED, self.is_pledged(record, now)),
-            (Claim.PULLED, self._versions.is_pulled(record) or self._is_being_signed(record)),
+            (
+                Claim.PULLED,
+                self._versions.is_pulled(record) or self._authorship.is_signing_content_of(record),
+            ),
             (Claim.UNDELIVERED, self._awaits_delivery(record)),
             (Claim.UNCOLLECTED, self._awaits_collector(record)),
             (Claim.UNCOMPARED, is_visible and self._needs_successor(record.key)),
             (Claim.EARLIER_ARRIVING, self._versions.awaits_earlier(record)),
-            (Claim.SET_ASIDE, is_visible and self._is_set_aside(record.key)),
+            (Claim.SET_ASIDE, is_visible and self._endings.is_set_aside(record.key)),
             (Claim.SET_ASIDE, not is_visible and self._is_requested_after_deletion(record)),
         ):
             if applies:
@@ -247,7 +249,7 @@ class Guard:
         The folder learns that an artifact has ended only once our copy is removed. If it could claim that
         copy, each would wait for the other.
         """
-        return self._is_undelivered(record) and not self._catalog.is_unlisted(record.key)
+        return self._demand.is_undelivered(record) and not self._catalog.is_unlisted(record.key)
 
     def _awaits_collector(self, record: Record) -> bool:
         """Return whether this node merges databases (`collect:`), and has yet to read this listed one."""
@@ -384,7 +386,7 @@ class Guard:
         predecessor of our own database, whose games our user has deleted, unless this node wants those games,
         a program or job is using the version, or a pin or `versions: N` keeps it.
         """
-        if self._rules.is_backup_copy(record):
+        if self._demand.is_backup_copy(record):
             return True
         if not KINDS[record.kind].has_games or not self._versions.is_ours(record):
             return False
@@ -438,7 +440,7 @@ class Guard:
         winner, *runners_up = self._rules.ranking.leading(record)
         if not runners_up:
             return False
-        return is_older(record, runners_up[0]) and self._is_readable(winner)
+        return is_older(record, runners_up[0]) and self._choice.is_readable(winner)
 
     def _missing_for_outranked(self, removal: RemoveCopy) -> Unmet | None:
         """Return why we must keep a version that other authors have outranked; None if we need not.
@@ -465,7 +467,7 @@ class Guard:
         replacements = self._rules.ranking.leading(record)
         if not is_disk_full:
             replacements = replacements[:1]  # Only the winner will do.
-        if not any(self._is_readable(replacement) for replacement in replacements):
+        if not any(self._choice.is_readable(replacement) for replacement in replacements):
             return Unmet.WINNER_MISSING
 
         # Its undo copies would go with it, and may be the only step back. `history/undo_copies.py` decides

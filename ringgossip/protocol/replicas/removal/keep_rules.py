@@ -63,6 +63,7 @@ class KeepRules:
         self._transfer = context.transfer
         self._clock = context.clock
         self._rules = context.rules  # the whole replication policy, which decides what to download
+        self._wants = context.wants
         self._flags = context.flags
         self._versions = context.versions
         self._placement = context.placement
@@ -116,7 +117,7 @@ class KeepRules:
         if self._has_plausible_time(record):
             return
         # Forget the versions that this one has superseded before we downloaded them.
-        held_sequence = self._placement.held_sequence(record.key)
+        held_sequence = self._versions.held_sequence(record.key)
         known = self._first_seen.get(record.key, {})
         first_seen = {sequence: time for sequence, time in known.items() if sequence <= held_sequence}
         first_seen[record.sequence] = self._wall_ms
@@ -323,7 +324,7 @@ class KeepRules:
             return False
         # `wanting` is the policy's final decision. Its refusal has the code "evicted" if `keep:` excludes the
         # version or we have evicted it before, and neither a user nor `deliver:` needs it.
-        verdict = self._rules.wanting(record)
+        verdict = self._wants.wanting(record)
         return isinstance(verdict, No) and verdict.code == "evicted"
 
     def next_wakeup(self) -> float:

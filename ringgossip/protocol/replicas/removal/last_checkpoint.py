@@ -44,7 +44,7 @@ class LastCheckpoints:
     def __init__(self, context: Context) -> None:
         self._catalog = context.catalog
         self._inventory = context.inventory
-        self._rules = context.rules
+        self._wants = context.wants
         self._versions = context.versions
         self._last_search: _Search | None = None
 
@@ -114,7 +114,7 @@ class LastCheckpoints:
         """
         if self._catalog.unlisted(newest):
             return bool(self._versions.held(newest.key))
-        is_awaited = self._rules.awaits(newest) and not self._versions.is_ours(newest)
+        is_awaited = self._wants.awaits(newest) and not self._versions.is_ours(newest)
         return self._inventory.holds(newest) or not is_awaited
 
     def _replacements(self, record: Record, withdrawal: Record) -> list[Record]:
@@ -212,7 +212,7 @@ class LastCheckpoints:
             held = sorted(self._versions.held(key), key=lambda record: -record.sequence)
             if newest is not None and newest.withdrawn:
                 return [newest, *held]
-            is_expected = newest is None or self._rules.awaits(newest)
+            is_expected = newest is None or self._wants.awaits(newest)
             if not held and not is_expected:
                 return None
             return held

@@ -72,6 +72,7 @@ class OffloadVerification:
         self._versions = context.versions
         self._replica_map = context.replica_map
         self._placement = context.placement
+        self._offering = context.offering
         self._eviction = eviction
         self._is_pulled = context.serving.is_pulled
         self._checks: list[Check] = []
@@ -157,15 +158,15 @@ class OffloadVerification:
     def _offer(self, check: Check, count: int) -> Out:
         """Offer the version to up to `count` more eligible members; start over once all have had an offer."""
         eligible = {node.peer: None for node in self.eligible(check.record.kind, check.record)}
-        # `Placement.offer` skips the peers in `check.offered`, and adds those to which it makes an offer.
+        # `Offering.offer` skips the peers in `check.offered`, and adds those to which it makes an offer.
         ineligible = {peer: None for peer in self._membership.alive() if peer not in eligible}
         check.offered = check.offered | ineligible
         count_before = len(check.offered)
-        out = self._placement.offer(check.record, count, check.offered, insist=True, backup=False)
+        out = self._offering.offer(check.record, count, check.offered, insist=True, backup=False)
         if len(check.offered) > count_before:
             return out
         check.offered = ineligible  # No member was left, so start over.
-        return self._placement.offer(check.record, count, check.offered, insist=True, backup=False)
+        return self._offering.offer(check.record, count, check.offered, insist=True, backup=False)
 
     def end(self, check: Check) -> None:
         """Stop listening for answers."""

@@ -39,6 +39,7 @@ class Rebalancing:
         self._context = context
         self._rules = context.rules
         self._placement = context.placement
+        self._offering = context.offering
         self._offered: list[Record] = []  # by us, in the last round
         self._accepted: dict[Record, None] = {}  # by us, and not part of the last reading of the disk
         self._accepted_bytes = 0
@@ -79,7 +80,7 @@ class Rebalancing:
                 continue
             # At random: the best in rank may have no room for this version, time after time.
             target = targets[self._context.rng.getrandbits(16) % len(targets)]
-            out += self._placement.offer_to(target, record, insist=False, priority=_PRIORITY)
+            out += self._offering.offer_to(target, record, insist=False, priority=_PRIORITY)
             self._offered.append(record)
             freed_bytes += record.size
         return out

@@ -139,7 +139,7 @@ def leased(node, record):
 
 
 def undelivered(node, record):
-    node.m.needs.is_needed = lambda needed: needed.root == record.root
+    node.m.demand.is_undelivered = lambda needed: needed.root == record.root
     return record
 
 

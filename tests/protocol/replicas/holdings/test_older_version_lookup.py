@@ -11,7 +11,7 @@ from ringgossip.errors import OperationFailed
 from ringgossip.events import ArtifactLost, ArtifactShrank, VersionLost
 from ringgossip.protocol.core import LINK, Send
 from ringgossip.protocol.peer.dispatch import finish
-from ringgossip.protocol.replicas.holdings import older_version_lookup
+from ringgossip.protocol.replicas.holdings import older_records
 from ringgossip.protocol.replicas.holdings.inventory import LEASE
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.requests.answers import RollbackRequest
@@ -207,12 +207,12 @@ def test_a_request_for_unknown_versions_gets_no_reply() -> None:
 def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
     world = cluster(True, False)
     publish(world, 30, pause=1.0)
-    assert len(core(world, 2).machines.older_versions._cache[KEY]) <= 5
-    monkeypatch.setattr(older_version_lookup, "MAX_CACHED", 8)
+    assert len(core(world, 2).machines.older_records._cache[KEY]) <= 5
+    monkeypatch.setattr(older_records, "MAX_CACHED", 8)
     for number in (*range(20), *range(20)):
         world.publish(0, "models", f"{number}.pth", size=KB)
         world.run(0.2)
-    assert sum(map(len, core(world, 2).machines.older_versions._cache.values())) == 8
+    assert sum(map(len, core(world, 2).machines.older_records._cache.values())) == 8
 
 
 def test_a_pin_by_the_author_does_not_push_a_version_out_of_the_history() -> None:

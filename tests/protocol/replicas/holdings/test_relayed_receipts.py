@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member, MemberState
@@ -43,6 +44,11 @@ class Someone:
             signer=SIGNERS[name],
             boot=boot,
             inventory=self,
+            catalog=Catalog("c"),
+            replica_map=SimpleNamespace(
+                selected_entries=lambda peer, is_selected: self.booked,
+                holders_of_artifacts=lambda artifacts: self.counted,
+            ),
             dialing=SimpleNamespace(peers=lambda: self.links, linked=lambda peer: peer in self.links),
             membership=SimpleNamespace(
                 member=lambda peer: Member(
@@ -52,12 +58,7 @@ class Someone:
                 peer_named=lambda known: next((peer for peer, its in NAMES.items() if its == known), None),
             ),
         )
-        self.machine = RelayedReceipts(
-            context,
-            lambda peer: SIGNERS[NAMES[peer]].certificate,
-            lambda peer: self.booked,
-            lambda: self.counted,
-        )
+        self.machine = RelayedReceipts(context, lambda peer: SIGNERS[NAMES[peer]].certificate)
 
     @property
     def by_origin(self):

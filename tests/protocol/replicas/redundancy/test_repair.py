@@ -226,7 +226,7 @@ def test_no_extra_holders_are_asked_while_chosen_ones_download() -> None:
     world.limit(0, up=20.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=2500 * KB)
     world.run(110.0)  # the first copy takes 125 seconds
-    asked = sum(len(other.machines.rules.asked()) for other in (core(world, index) for index in range(6)))
+    asked = sum(len(other.machines.demand.asked()) for other in (core(world, index) for index in range(6)))
     assert asked == 0 and holders(world, "games", "n0", "games.db") == {"n0"}
     world.run(100.0)
     assert len(holders(world, "games", "n0", "games.db")) == 3
@@ -236,11 +236,11 @@ def test_refusal_not_visible_in_metadata_is_reported_once() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), PeerSpec("n2", rules=NONE))
     refuser = core(world, 1)
     assert refuser.machines.rules.settings is not None
-    out = core(world, 0).machines.rules.refusal_heard(refuser.me, "games", "disk")
+    out = core(world, 0).machines.spreading.refusal_heard(refuser.me, "games", "disk")
     assert [effect.event for effect in out if hasattr(effect, "event")] == [
         PushRefused("n1", "games", "disk", "n1: its disk is too full")
     ]
-    assert core(world, 0).machines.rules.refusal_heard(refuser.me, "games", "disk") == []
+    assert core(world, 0).machines.spreading.refusal_heard(refuser.me, "games", "disk") == []
 
 
 def test_copy_is_confirmed_even_if_content_exists_under_another_name() -> None:

@@ -9,7 +9,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted, CopiesMissing, TransferStarted
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import Draft
-from ringgossip.protocol.replicas.redundancy.absent_holders import max_awaited
+from ringgossip.protocol.replicas.holdings.absent_holders import max_awaited
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import ABSENT_KEY_BYTES, AbsentHolder
@@ -120,7 +120,7 @@ def test_backup_that_has_long_stopped_following_is_no_safety(monkeypatch) -> Non
     world.leave(TRAINER)
     world.run(2.0)
     author = core(world, AUTHOR)
-    assert not author.machines.rules.awaited(author.query.record(KEY))
+    assert not author.machines.wants.awaited(author.query.record(KEY))
 
 
 @pytest.mark.parametrize("why", ["ephemeral", "drained", "retired"])

@@ -37,10 +37,16 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.context import Context
+from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
+from ringgossip.protocol.links.connections import Dialing
+from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import AWAITS, DRAINED
-from ringgossip.protocol.replicas.holdings.replica_map import key_hash_of
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.holdings.placement import Placement
+from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, key_hash_of
+from ringgossip.protocol.settings import RoutineSettings
 from ringgossip.wire.messages import ABSENT_KEY_BYTES, MAX_ABSENT_KEYS, AbsentHolder
 
 # Beyond these limits reports are ignored, which at worst costs a needless copy.
@@ -75,15 +81,34 @@ class _Absence:
 class AbsentHolders:
     """The state machine that times absences, and says which absent holders are not to be replaced yet."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self._membership = context.membership
-        self._rules = context.rules
-        self._replica_map = context.replica_map
+    def __init__(
+        self,
+        *,
+        membership: Membership,
+        dialing: Dialing,
+        clock: ClusterClock,
+        rules: Rules,
+        inventory: Inventory,
+        versions: Versions,
+        replica_map: ReplicaMap,
+        placement: Placement,
+        settings: RoutineSettings,
+        now: float,
+    ) -> None:
+        self._me = membership.me
+        self._catalog = rules.catalog
+        self._membership = membership
+        self._dialing = dialing
+        self._clock = clock
+        self._rules = rules
+        self._inventory = inventory
+        self._versions = versions
+        self._replica_map = replica_map
+        self._placement = placement
         self._absences: dict[PeerId, _Absence] = {}
         self._first_link_at = NEVER
         self._delayed = Survey[tuple[int, list[PeerId]]]()  # caches the result of `_count_delayed`
-        self._lag = _AllowedLag(context.settings.routine.spread_within, context.started_at)
+        self._lag = _AllowedLag(settings.spread_within, now)
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -91,14 +116,14 @@ class AbsentHolders:
         """Return the awaited holders of an artifact, one for each disk. `record` is its current version."""
         if not self._absences:
             return []
-        sequence_by_holder = dict(self._context.placement.incumbents(record))
+        sequence_by_holder = dict(self._placement.incumbents(record))
         oldest_allowed = self._lag.oldest_allowed(record)
         up_to_date = (peer for peer, sequence in sequence_by_holder.items() if sequence >= oldest_allowed)
         return self._choose_awaited(record, holders=sequence_by_holder, up_to_date=up_to_date)
 
     def holders_of_earlier(self, record: Record) -> list[PeerId]:
         """Like `holders`, for an earlier version that we hold. Copies of other versions are ignored."""
-        holders = [*self._replica_map.holders(record), self._context.me]
+        holders = [*self._replica_map.holders(record), self._me]
         return self._choose_awaited(record, holders=holders, up_to_date=holders)
 
     def _choose_awaited(
@@ -128,7 +153,7 @@ class AbsentHolders:
 
     def _living_disks(self, peers: Iterable[PeerId]) -> set[Hashable]:
         """Return the disks of those of these peers that are running."""
-        return {self._disk_of(peer) for peer in self._context.placement.living(peers)}
+        return {self._disk_of(peer) for peer in self._placement.living(peers)}
 
     def _disk_of(self, peer: PeerId) -> Hashable:
         """Return a value that is equal for nodes that share a disk. An unknown peer has its own disk."""
@@ -146,10 +171,10 @@ class AbsentHolders:
         member = self._membership.member(peer)
         if member is not None and (member.facts.ephemeral or DRAINED in member.facts.abilities):
             return False
-        certificate = self._context.catalog.certificate(peer)
+        certificate = self._catalog.certificate(peer)
         if certificate is None:
             return member is not None  # A report may arrive before the certificate, or name no node at all.
-        return self._context.catalog.revocation(certificate) is None
+        return self._catalog.revocation(certificate) is None
 
     def _awaited_until(self, peer: PeerId) -> float:
         """Return when we stop waiting for an absent member."""
@@ -170,7 +195,7 @@ class AbsentHolders:
             return []
         count, peers = self._delayed.get(
             self._count_delayed,
-            count=self._context.inventory.count(),
+            count=self._inventory.count(),
             now=now,
             situation=list(self._absences),
         )
@@ -199,9 +224,9 @@ class AbsentHolders:
     def _holders_delaying_repair(self, record: Record) -> list[PeerId]:
         """Return the awaited holders, unless the artifact has enough copies without them."""
         awaited = self.holders(record)
-        if not awaited or self._context.catalog.is_unlisted(record.key):
+        if not awaited or self._catalog.is_unlisted(record.key):
             return []
-        holders = (peer for peer, _ in self._context.placement.incumbents(record) if peer != record.signer)
+        holders = (peer for peer, _ in self._placement.incumbents(record) if peer != record.signer)
         if len(self._living_disks(holders)) >= self._rules.settings.copies_of(record.kind):
             return []
         return awaited
@@ -211,7 +236,7 @@ class AbsentHolders:
         phrases = []
         for peer in peers:
             seconds_left = max(0.0, self._awaited_until(peer) - now)
-            until = utc_text(self._context.clock.wall(now) + seconds_left)
+            until = utc_text(self._clock.wall(now) + seconds_left)
             phrases.append(
                 f"{self._membership.name_of(peer)} until {until} (in {seconds_text(seconds_left)})"
             )
@@ -228,7 +253,7 @@ class AbsentHolders:
             return []
         absence = self._absences.setdefault(peer, _Absence(now))
         absence.since = now  # Another holder's report may have created it earlier.
-        return self._report_absences([peer], self._context.dialing.peers(), now)
+        return self._report_absences([peer], self._dialing.peers(), now)
 
     def member_up(self, peer: PeerId) -> bool:
         """End an absence; return whether there was one."""
@@ -261,7 +286,7 @@ class AbsentHolders:
             absence = self._absences[peer]
             keys = absence.cached_keys_in_common.get(
                 partial(self._keys_in_common, peer),
-                count=self._context.inventory.count(),
+                count=self._inventory.count(),
                 now=now,
                 situation=len(absence.reported_keys),
             )
@@ -293,10 +318,10 @@ class AbsentHolders:
         """
         by_kind: dict[str, list[Record]] = {}
         for key_hash in self._key_hashes_held_by(peer):
-            newest = self._context.catalog.in_memory(key_hash)
+            newest = self._catalog.in_memory(key_hash)
             if newest is None:
                 continue
-            our_copy = self._context.versions.visible(newest.key)
+            our_copy = self._versions.visible(newest.key)
             if our_copy is not None:
                 by_kind.setdefault(our_copy.kind, []).append(our_copy)
         by_size = attrgetter("size")
@@ -310,7 +335,7 @@ class AbsentHolders:
         key_hashes = {key_hash_of(entry): None for entry in self._replica_map.held_by(peer)}
         reported_keys = self._absences[peer].reported_keys
         if reported_keys:
-            for key_hash in self._context.catalog.key_hashes():
+            for key_hash in self._catalog.key_hashes():
                 if key_hash[:ABSENT_KEY_BYTES] in reported_keys:
                     key_hashes[key_hash] = None
         return key_hashes
@@ -342,7 +367,7 @@ class AbsentHolders:
         senders_charge = sum(absence.charges[sender] for absence in self._absences.values())
         if senders_charge >= _MAX_CHARGE_PER_SENDER:
             return True
-        if self._context.catalog.is_enrolled(sender):
+        if self._catalog.is_enrolled(sender):
             return False  # The other limits apply only to token nodes.
         if peer not in self._absences and len(self._absences) >= _MAX_REPORTED_MEMBERS:
             return True

@@ -1,0 +1,194 @@
+"""What this node's own users need, and so how urgent each download is.
+
+A version is of use here if the node's role or `want:` selects it, a `deliver:` folder waits for it, or a user
+has pinned or requested it. Any other version would be a backup copy, which we hold only for the cluster. Its
+download goes last, and only while the disk has room to spare.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.descent import descent
+from ringgossip.content.pointers import Target
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.policy.eligibility import (
+    YES,
+    Verdict,
+    may_receive,
+)
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.weights import (
+    Lane,
+    lane_of,
+    rank_of,
+)
+from ringgossip.protocol.replicas.holdings.inventory import Versions
+
+_MAX_REQUESTS = 100_000
+
+
+class VersionRequest(NamedTuple):
+    """A request for one version of an artifact or a later one, by a user here or by another peer."""
+
+    sequence: int
+    priority: str
+
+
+def content_of(record: Record) -> Target:
+    """Identify a version by kind, name and content hash, as a pointer identifies its target."""
+    return Target.of(record.kind, record.name, record.root.hex())
+
+
+class LocalDemand:
+    """Keeps the requests for versions, and ranks this node's downloads."""
+
+    def __init__(
+        self,
+        *,
+        rules: Rules,
+        flags: PersistedFlags,
+        versions: Versions,
+        room_for_backup: Callable[[Record], Verdict] = lambda record: YES,
+    ) -> None:
+        """`room_for_backup` decides whether a backup copy fits: see `redundancy/backup_copies.py`."""
+        self._name = rules.name
+        self._rules = rules
+        self._flags = flags
+        self._versions = versions
+        self._room_for_backup = room_for_backup
+        self._requests: dict[ArtifactKey, VersionRequest] = {}
+        self._despite_keep: dict[ArtifactKey, int] = {}  # the sequence of each under-replicated version
+        # How many delivered paths wait for each content. `removal/delivery_needs.py` updates the counts.
+        self.undelivered: Counter[Target] = Counter()
+
+    # --- requests -----------------------------------------------------------------------------------
+
+    def ask(self, key: ArtifactKey, sequence: int, priority: str = "normal") -> None:
+        """Record a request for this version or a later one; it is wanted until we hold one."""
+        earlier = self._requests.get(key)
+        if earlier is not None:
+            sequence = max(earlier.sequence, sequence)
+            priority = max(earlier.priority, priority, key=PRIORITIES.index)
+        elif len(self._requests) >= _MAX_REQUESTS:
+            oldest = next(iter(self._requests))  # It goes, so that new requests still take effect.
+            del self._requests[oldest]
+        self._requests[key] = VersionRequest(sequence, priority)
+
+    def exempt_from_keep(self, record: Record) -> None:
+        """Let this version be downloaded although it is beyond the limits of `keep:`."""
+        self._despite_keep[record.key] = record.sequence
+
+    def forget(self, key: ArtifactKey) -> None:
+        """Drop any request or exemption for this artifact."""
+        self._requests.pop(key, None)
+        self._despite_keep.pop(key, None)
+
+    def asked(self) -> dict[ArtifactKey, VersionRequest]:
+        """Return the request for each artifact that has one."""
+        return dict(self._requests)
+
+    def is_asked(self, record: Record) -> bool:
+        """Return whether this version is wanted because it was requested."""
+        request = self._requests.get(record.key)
+        if request is None:
+            return False
+        if record.sequence <= request.sequence:
+            return True
+        # A later version counts only until the request is met.
+        return self._versions.held_sequence(record.key) < request.sequence
+
+    def is_exempt_from_keep(self, record: Record) -> bool:
+        """Return whether `exempt_from_keep` was called for this version."""
+        return self._despite_keep.get(record.key) == record.sequence
+
+    # --- own use or backup copy ---------------------------------------------------------------------
+
+    def is_undelivered(self, record: Record) -> bool:
+        """Return whether a `deliver:` folder waits for this content."""
+        if not self.undelivered or record.origin == self._name:
+            return False
+        return content_of(record) in self.undelivered
+
+    def is_backup_copy(self, record: Record) -> bool:
+        """Return whether we would hold a version only for others: no user or rule here wants it."""
+        if self._is_used_here(record):
+            return False
+        return not self._flags.is_pinned(record.key) and not self._flags.was_asked(record.key)
+
+    def _is_used_here(self, record: Record) -> bool:
+        """Return whether a version is our own file, or this node's settings ask for it."""
+        if record.origin == self._name:
+            return not self.has_offloaded(record)
+        if self._rules.is_outranked_for(self._rules.me, record):
+            return False  # A folder that needs equal content gets it from the winner.
+        return self._rules.takes(record) or self.is_undelivered(record)
+
+    def has_offloaded(self, record: Record) -> bool:
+        """Return whether `offload` has deleted our own file of this version."""
+        return record.origin == self._name and record.life.offloaded and self._flags.is_evicted(record)
+
+    def may_receive(self, record: Record) -> Verdict:
+        """Check eligibility against current disk usage, before space is reserved for a version."""
+        verdict = may_receive(self._rules.myself(), record.kind, self._rules.settings.disk)
+        if not verdict:
+            return verdict
+        return self.has_room_for(record)
+
+    def has_room_for(self, record: Record) -> Verdict:
+        """Refuse a backup copy that would take the disk beyond its limits."""
+        if self.is_backup_copy(record):
+            return self._room_for_backup(record)
+        return YES
+
+    # --- the order of downloads ---------------------------------------------------------------------
+
+    def lane(self, record: Record, missing: int | None = None) -> Lane:
+        """Return a download's lane. Until its manifest shows the `missing` bytes, they are estimated."""
+        held = self._versions.visible(record.key)
+        if missing is None:
+            missing = _estimate_missing_bytes(record, held)
+        return lane_of(record.size, missing, has_earlier_version=held is not None)
+
+    def rank(self, record: Record, lane: Lane | None = None) -> int:
+        """Return a version's rank in the download queue; lower goes first."""
+        is_backup = self._is_unhurried_backup(record)
+        priority = self.priority_of(record)
+        return rank_of(record.kind, priority, is_backup=is_backup, lane=lane or self.lane(record))
+
+    def priority_of(self, record: Record) -> str:
+        """Return the priority to send with our requests for this version."""
+        if self._is_unhurried_backup(record):
+            return "background"
+        return self._requested_priority(record)
+
+    def _requested_priority(self, record: Record) -> str:
+        request = self._requests.get(record.key)
+        if request is None:
+            return "normal"
+        return request.priority
+
+    def _is_unhurried_backup(self, record: Record) -> bool:
+        """Return whether a download is of a backup copy, and no drain waits for it."""
+        return self._requested_priority(record) == "normal" and self.is_backup_copy(record)
+
+    def urgency(self, record: Record, holders: Iterable[PeerId], now: float) -> float:
+        """Return a version's drain urgency, rounded so that the age factor rarely changes it."""
+        least_urgent = self._rules.weights.urgency(record, holders, now)
+        if least_urgent is None:
+            return 1.0
+        _, weight = least_urgent
+        return float(round(weight.value))
+
+
+def _estimate_missing_bytes(record: Record, held: Record | None) -> int:
+    """Assume that a growing file lacks only its change in size, and that any other file is all new."""
+    if held is None or not KINDS[record.kind].live:
+        return record.size
+    if descent(held, record).is_same_file:
+        return abs(record.size - held.size)
+    return record.size
