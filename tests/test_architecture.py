@@ -46,6 +46,9 @@ FLOORS = (
 )
 FLOOR_OF = {room: height for height, rooms in enumerate(FLOORS) for room in rooms}
 
+# The packages of `protocol/replicas/`, lowest first.
+REPLICA_LAYERS = ("holdings", "assignment", "removal", "history", "deleted_games", "redundancy")
+
 IMPURE = frozenset({"trio", "socket", "time", "os", "pathlib", "threading", "random"})
 PURE_ROOMS = ("folders", "protocol", "wire", "content")
 # Validators of artifact kinds read the user's files.
@@ -242,6 +245,22 @@ def test_pure_packages_import_no_io_clock_or_randomness() -> None:
 @pytest.mark.slow
 def test_other_packages_use_only_inputs_and_queries_of_the_core() -> None:
     assert [line for module in MODULES for line in reach_ins(module)] == []
+
+
+def test_replica_packages_import_only_lower_ones() -> None:
+    prefix = "ringgossip.protocol.replicas."
+
+    def layer_of(name: str) -> int:
+        return REPLICA_LAYERS.index(name.removeprefix(prefix).partition(".")[0])
+
+    upward = [
+        f"{module.name}:{line}: imports up: {target}"
+        for module in MODULES
+        if module.name.startswith(prefix)
+        for line, target in imports(module)
+        if target.startswith(prefix) and layer_of(target) > layer_of(module.name)
+    ]
+    assert upward == []
 
 
 def test_snapshot_helper_imports_neither_certificates_nor_settings() -> None:

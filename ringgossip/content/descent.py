@@ -2,8 +2,8 @@
 
 Holders, the bucket and the collector all call `descent`. A later version replaces an earlier one only if the
 answer is `CONTINUES`. Otherwise the earlier one stays as a *predecessor*: until a comparison of the files
-shows that it is redundant, or until the user ends it. `protocol/replicas/holdings/required_copies.py` has the other half of the
-rules that delete: how many copies must exist elsewhere before a node gives up its own.
+shows that it is redundant, or until the user ends it. `protocol/replicas/holdings/required_copies.py` has the
+other half of the rules that delete: how many copies must exist elsewhere before a node gives up its own.
 
 - A finished file, such as a model, is meant to be replaced by its next version, whatever that contains.
 - A log (the kind `files`) may be truncated by its own machine, but not by a restored or replaced one.

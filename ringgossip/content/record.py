@@ -140,7 +140,8 @@ class Life(NamedTuple):
         versions: How many versions of the artifact each holder keeps.
         one_version: The publisher asked for one version, so no rule raises `versions`.
         undoable: Holders keep what this version or end replaces: `protocol/replicas/history/undo_copies.py`.
-        history_from: Holders may keep the versions from this sequence on (`replicas/history/trash.py`); 0: none.
+        history_from: Holders may keep the versions from this sequence on (`replicas/history/trash.py`); 0:
+        none.
             Unlike `since`, it stays when a mirror ends the name. In a draft, any value but 0 requests that.
         went_back_from, went_back_at: The version that an older file replaced, and when:
             `protocol/catalog/going_back.py`.

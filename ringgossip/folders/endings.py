@@ -29,9 +29,9 @@ def end_of(record: Record, how: Replaced, successors: Sequence[Record]) -> Life:
     `record` is the file's last version. `successors` replace it; `BY_OTHER_NAMES` needs at least one.
 
     `how` chooses the file's *series*: the group of checkpoints that replace each other. To allow an undo,
-    nodes keep the last deleted checkpoint of each series (`replicas/history/undo_copies.py`), so deleting `step-200.pt`
-    releases their copies of `step-100.pt`. A file that nothing replaces is alone in its series, so that no
-    later deletion releases it.
+    nodes keep the last deleted checkpoint of each series (`replicas/history/undo_copies.py`), so deleting
+    `step-200.pt` releases their copies of `step-100.pt`. A file that nothing replaces is alone in its series,
+    so that no later deletion releases it.
     """
     match how:
         case Replaced.BY_NOTHING:

@@ -624,7 +624,7 @@ class Rescanned:
 
 @frozen
 class SurvivorChanged:
-    """An artifact is lost, has another fallback, or is whole again; see `replicas/redundancy/lost_versions.py`."""
+    """An artifact is lost, has another fallback, or is whole again; see `LostVersions`."""
 
     record: Record
 
@@ -638,7 +638,7 @@ class RankChanged:
 
 @frozen
 class OlderVersionKnown:
-    """The record of an older version that a living member holds was verified; see `older_versions.py`."""
+    """The record of an older version that a living member holds was verified; see `OlderVersionLookup`."""
 
     record: Record
 
@@ -669,7 +669,8 @@ class CertificateReceived:
 class Cause(Enum):
     """Why a copy is to be removed.
 
-    `replicas/removal/guard.py` says when each is true, and `replicas/holdings/claims.py` which claims it may override.
+    `replicas/removal/guard.py` says when each is true, and `replicas/holdings/claims.py` which claims it may
+    override.
     """
 
     SUPERSEDED = auto()

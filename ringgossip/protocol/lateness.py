@@ -119,7 +119,7 @@ class Arrears:
         newest = self._catalog.get(key)
         if newest is None or self._catalog.unlisted(newest):
             return None
-        current = self._placement.current(newest)
+        current = self._placement.current_version(newest)
         if current is None:
             return None  # It is lost, not late.
         held = self._held_here(current) if peer == self._me else self._held_by(peer, current)
@@ -127,7 +127,7 @@ class Arrears:
 
     def lacks_room(self, record: Record) -> bool:
         """Return whether only the limits of our disk keep us from downloading a version."""
-        return _is_for_disk(self._wants.wanting(record))
+        return _is_for_disk(self._wants.our_verdict(record))
 
     def _held_here(self, record: Record) -> int | None:
         """Return the sequence that we have; None unless we wait for the artifact for our own use."""
@@ -139,8 +139,8 @@ class Arrears:
 
     def _held_by(self, peer: PeerId, record: Record) -> int | None:
         """Return the sequence that a member has; None unless it is known to follow the artifact."""
-        held = self._replica_map.latest_held(record.key.hash).get(peer, 0)
-        if not self._placement.living([peer]):
+        held = self._replica_map.latest_sequences(record.key.hash).get(peer, 0)
+        if not self._placement.live_peers([peer]):
             is_known = self._replica_map.knows_holdings(peer)
             return held if is_known and peer in self._audience(record) else None
         member = self._rules.candidate(peer)
@@ -152,7 +152,9 @@ class Arrears:
         if held and not is_kept_state:
             return held
         # The member may have evicted the artifact on purpose, so we need a visible cause.
-        is_being_sent = any(self._is_pulled(version.root) for version in self._versions.claims(record.key))
+        is_being_sent = any(
+            self._is_pulled(version.root) for version in self._versions.held_with_claims(record.key)
+        )
         return held if is_being_sent or _is_for_disk(may_receive(member, record.kind)) else None
 
 
@@ -175,7 +177,7 @@ def refused_for_room(context: Context) -> Iterator[Record]:
             continue
         if record.origin == context.name or context.transfer.wanted(record.key) is not None:
             continue
-        if rules.takes(record) and _is_for_disk(context.wants.wanting(record)):
+        if rules.takes(record) and _is_for_disk(context.wants.our_verdict(record)):
             yield record
 
 

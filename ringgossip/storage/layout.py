@@ -357,7 +357,8 @@ def _components(kind: str, origin: str, name: str, kept: int | None) -> tuple[li
 # files still need is reserved for them.
 #
 # The history counts as free space, but only the core may delete it. So a writer that lacks room calls
-# `request`, and tries again later. The next reading of the disk carries that request to `replicas/history/trash.py`.
+# `request`, and tries again later. The next reading of the disk carries that request to
+# `replicas/history/trash.py`.
 
 _TIGHT_FRACTION: Final = 0.7
 _MIN_FREE_FRACTION: Final = 0.1  # An estimate: spare files are deleted if less than this fraction is free.

@@ -55,7 +55,7 @@ def rules_of(
         me=me,
         name="p0",
         catalog=catalog,
-        ranking=Ranking(catalog, Fallbacks().current),
+        ranking=Ranking(catalog, Fallbacks().current_version),
         member=known.get,
         alive=lambda: tuple(known),
         now=0.0,

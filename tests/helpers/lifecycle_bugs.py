@@ -50,7 +50,7 @@ class Bug(NamedTuple):
     def plant(self, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(self.owner, self.name, self.wrap(getattr(self.owner, self.name)))
         if self.without_undo:
-            patch.setattr(Versions, "_previous", lambda versions, key, **options: [])
+            patch.setattr(Versions, "_undo_versions", lambda versions, key, **options: [])
 
 
 def returns(value: object) -> Callable[[Any], Any]:
@@ -72,14 +72,17 @@ def ignores_extended_messages(read: Any) -> Any:
 def removes_outranked_at_once(check: Any) -> Any:
     def hastily(backups: Any, key: Any, now: float) -> Any:
         backups._guard._missing_for_outranked = lambda removal: None
-        return [RemoveCopy(held, Cause.SURPLUS, "it is outranked") for held in backups._versions.held(key)]
+        return [
+            RemoveCopy(held, Cause.SURPLUS, "it is outranked")
+            for held in backups._versions.claimed_versions(key)
+        ]
 
     return hastily
 
 
 BUGS = {
     "outranked_version_needs_no_keeper": Bug(
-        "nothing_lost: the last copy was removed", BackupCopies, "_check", removes_outranked_at_once
+        "nothing_lost: the last copy was removed", BackupCopies, "_reconsider_copy", removes_outranked_at_once
     ),
     "token_nodes_may_be_the_only_keepers": Bug(
         "nothing_lost: an enrolled node relied on token nodes alone",
@@ -273,7 +276,9 @@ BUGS = {
         "reports_true: an artifact with a copy is listed as lost", Wants, "_renews_our_copy", returns(False)
     ),
     "download_of_a_live_file_never_moves": Bug("files_advance", Lifecycle, "may_move", returns(False)),
-    "absent_holder_is_replaced_at_once": Bug("no_needless_copy", AbsentHolders, "holders", returns([])),
+    "absent_holder_is_replaced_at_once": Bug(
+        "no_needless_copy", AbsentHolders, "awaited_holders", returns([])
+    ),
     "fields_of_a_newer_release_are_refused": Bug("L1", codec.Decoder, "read", ignores_extended_messages),
     "rewritten_log_is_appended_to": Bug(
         "folders_right: a log is not what its author wrote",

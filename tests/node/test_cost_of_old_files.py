@@ -197,7 +197,7 @@ async def test_withdrawn_files_are_no_sample(start, a, b):
     for job in range(5, 40):
         await a.peer.withdraw(f"games/a/{job}/games.jsonl")
     await trio.sleep(10)
-    with mock.patch.object(Drain, "pledged"):  # The holder has frozen.
+    with mock.patch.object(Drain, "on_pledge_answered"):  # The holder has frozen.
         assert len(await a.peer.hand_over()) == 5
 
 

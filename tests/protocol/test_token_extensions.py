@@ -67,6 +67,6 @@ def test_forged_order_is_reported_and_does_not_discard_the_valid_one() -> None:
     good, bad = (world.authority.extend(2**32, token).packed for token in ("token-a", "token-b"))
     machines, sender = world.nodes[0].core.machines, world.nodes[1].certificate.peer_id
     message = Extensions((good, bad[:-1] + bytes([bad[-1] ^ 1])))
-    out = on_certificates.extensions_received(machines, message, sender, 1, world.now)
+    out = on_certificates.on_extensions_received(machines, message, sender, 1, world.now)
     assert orders(world, 0) == [good]
     assert isinstance(out[-1].event, PeerProtocolError)

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy import eligibility, rules, wanting
+from ringgossip.protocol.policy import census, eligibility, rules
+from ringgossip.protocol.replicas.assignment import local_demand
 from ringgossip.protocol.policy.eligibility import YES, No
 from ringgossip.protocol.policy.members import Members
 from ringgossip.protocol.replicas.assignment.offering import Offering
@@ -43,16 +44,16 @@ def without(code: str) -> Callable[..., Any]:
     [("coordinator", "coordinator"), ("excluded", "excluded"), ("status", "status"), ("disk", "disk")],
 )
 def test_ignored_eligibility_rule_is_detected(story: str, code: str, monkeypatch: Patch) -> None:
-    for room in (rules, wanting, eligibility):
+    for room in (rules, local_demand, census, eligibility):
         monkeypatch.setattr(room, "may_receive", without(code))
     monkeypatch.setattr(Members, "reader_of", lambda *_: None)  # Senders enforce `exclude:` too.
     assert failure(story) == "S4"
 
 
 def test_ignored_receive_setting_is_detected(monkeypatch: Patch) -> None:
-    for room in (rules, wanting, eligibility):
+    for room in (rules, local_demand, census, eligibility):
         monkeypatch.setattr(room, "may_receive", without("kind"))
-    monkeypatch.setattr(wanting, "wanted_kinds", lambda peer: ("games", "models", "npz"))
+    monkeypatch.setattr(census, "wanted_kinds", lambda peer: ("games", "models", "npz"))
     assert failure("subscriptions") == "S4"
 
 
@@ -64,7 +65,7 @@ def test_disk_resuming_too_early_is_detected(monkeypatch: Patch) -> None:
 
 def test_missing_repair_is_detected(monkeypatch: Patch) -> None:
     # Disable both mechanisms, since either is enough: chosen holders download, and the origin offers.
-    monkeypatch.setattr(wanting.Census, "missing", lambda census, origin: 0)
+    monkeypatch.setattr(census.Census, "missing", lambda census, origin: 0)
     monkeypatch.setattr(Offering, "offer", lambda *_, **__: [])
     assert failure("copies", seeds=1) == "target"
 

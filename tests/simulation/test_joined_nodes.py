@@ -23,7 +23,7 @@ def test_token_nodes_converge_without_protocol_errors_on_older_peers(
         blamed.append(reason)
         return []
 
-    monkeypatch.setattr(on_members, "misbehaved", note)
+    monkeypatch.setattr(on_members, "on_protocol_violation", note)
     monkeypatch.setattr(MemberStates, "complain", note)
     run = run_story(read_story(STORY), seed)
     assert run.passed, [promise for promise in run.promises if promise.broken]

@@ -53,7 +53,7 @@ def test_resurrection_and_false_death_are_detected() -> None:
 
 def test_ignored_rule_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalDemand, "may_receive", lambda *_: YES)
-    monkeypatch.setattr(Wants, "wanting", lambda *_: YES)
+    monkeypatch.setattr(Wants, "our_verdict", lambda *_: YES)
     world = World([PeerSpec("a"), PeerSpec("b"), PeerSpec("chief", role="coordinator")], seed=1)
     world.start()
     world.run(3.0)

@@ -235,7 +235,7 @@ def wrong_chunk_given(patch: pytest.MonkeyPatch) -> None:
 def eligibility_not_asked(patch: pytest.MonkeyPatch) -> None:
     """Eligibility is never checked, so a coordinator receives everything."""
     patch.setattr(LocalDemand, "may_receive", lambda *_: YES)
-    patch.setattr(Wants, "wanting", lambda *_: YES)
+    patch.setattr(Wants, "our_verdict", lambda *_: YES)
 
 
 def budget_ignored(patch: pytest.MonkeyPatch) -> None:
@@ -266,8 +266,8 @@ def receipt_before_the_rename(patch: pytest.MonkeyPatch) -> None:
         for effect in list(effects):
             if isinstance(effect, Finalise):
                 core.machines.inventory.add(effect.record)
-                concerned = core.machines.shared_storage.concerned(effect.record)
-                held = core.machines.replica_map.held(effect.record, concerned, arguments[-1])
+                concerned = core.machines.shared_storage.peers_to_notify(effect.record)
+                held = core.machines.replica_map.on_copy_added(effect.record, concerned, arguments[-1])
                 effects += finish(core.machines, held, arguments[-1])
         return effects
 

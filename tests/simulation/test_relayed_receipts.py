@@ -55,11 +55,14 @@ def test_dropped_report_is_repaired_by_digest_comparison() -> None:
     # The relay drops every report for now; later digests and lists get through.
     relay = world.nodes[0].core
     assert relay is not None
-    passing, relay.machines.relaying._try_charge = relay.machines.relaying._try_charge, lambda *word: False  # type: ignore[method-assign]
+    passing, relay.machines.relayed_receipts._try_charge = (
+        relay.machines.relayed_receipts._try_charge,
+        lambda *word: False,
+    )  # type: ignore[method-assign]
     ticket = world.publish(1, "models", "best.pth", size=3_000_000)
     world.run(20)
     assert holders(world, 1, ticket) == ["open-0"]
-    relay.machines.relaying._try_charge = passing  # type: ignore[method-assign]
+    relay.machines.relayed_receipts._try_charge = passing  # type: ignore[method-assign]
     assert world.run_until(lambda: len(holders(world, 1, ticket)) == 4, within=90) is not None
 
 

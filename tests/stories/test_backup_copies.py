@@ -214,7 +214,7 @@ def test_copy_stays_until_the_local_collector_has_read_it():
     world = world_of(PeerSpec("t", role="training"), PeerSpec("p1"), collector)
     record = publish_with(world, AUTHOR, "games", "g.db", 20)
     for read, left in (([], {2}), ([record], set())):
-        core(world, 2).machines.guard.collector_read(read)
+        core(world, 2).machines.guard.on_collector_read(read)
         measure(world, 2, FLOOR - SIZE)
         world.run(1.0)
         assert backups(world, record) == left
@@ -229,11 +229,13 @@ def test_short_disk_of_an_author_gives_up_the_deleted_games_that_the_trainer_has
         world.crash(TRAINER)
     measure(world, AUTHOR, FLOOR // 2)
     world.run(5.0)
-    assert [held.sequence for held in core(world, AUTHOR).machines.versions.held(record.key)] == left
+    assert [
+        held.sequence for held in core(world, AUTHOR).machines.versions.claimed_versions(record.key)
+    ] == left
 
 
 def test_changed_replica_is_not_the_last_copy_while_its_author_runs():
     world = fleet(1)
     record = publish_with(world, AUTHOR, "games", "g.db", 20)
-    core(world, TRAINER).machines.versions.lost(record)
+    core(world, TRAINER).machines.versions.on_copy_lost(record)
     assert core(world, TRAINER).query.is_held_elsewhere(record)

@@ -50,7 +50,7 @@ def urgencies(world: World, quality: float | None = None) -> dict[str, float]:
     assert core is not None
     found = {}
     for record in core.machines.catalog.records():
-        chosen = core.machines.rules.weights.urgency(
+        chosen = core.machines.rules.weights.least_urgent_holder(
             record, core.machines.placement.sources(record), world.now
         )
         assert chosen is not None

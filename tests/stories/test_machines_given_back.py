@@ -196,7 +196,7 @@ def test_later_database_stands_in_only_if_its_record_shows_all_games() -> None:
         ask(world, holder, records[-1])
         world.run(3.0)
     m = core(world, 1).machines
-    assert sorted(map(m.membership.name_of, m.placement.confirmed(records[0]))) == ["n0", "n2", "n3"]
+    assert sorted(map(m.membership.name_of, m.placement.other_holders(records[0]))) == ["n0", "n2", "n3"]
     assert sorted(map(m.membership.name_of, m.guard.other_holders(records[0]))) == ["n0", "n3"]
 
 

@@ -76,7 +76,7 @@ def test_work_does_not_grow_with_the_files_of_other_nodes():
 
 
 def test_retirement_ends_its_artifacts_in_batches(monkeypatch):
-    world, times, ended = cluster(), [], on_records.ended
+    world, times, ended = cluster(), [], on_records.on_artifact_ended
     play(world, VISITOR, range(250))
     world.run(10.0)
 
@@ -84,7 +84,7 @@ def test_retirement_ends_its_artifacts_in_batches(monkeypatch):
         times.extend([now] * (m.name == "a"))
         return ended(m, record, now)
 
-    monkeypatch.setattr(on_records, "ended", note)
+    monkeypatch.setattr(on_records, "on_artifact_ended", note)
     world.retire("visitor", 1)
     world.run(20.0)
     assert len(times) == 250 and times.count(times[0]) <= 200
@@ -110,7 +110,7 @@ def test_holdings_are_forgotten_after_the_wait_and_learned_again():
     for step, seconds in (world.crash, 45.0), (lambda _: None, 100.0), (world.restart, 20.0):
         step(1)
         world.run(seconds)
-        known.append(len(replicas.held_by(gone)))
+        known.append(len(replicas.entries_held_by(gone)))
     assert known == [3, 0, 3]
 
 

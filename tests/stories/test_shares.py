@@ -125,7 +125,8 @@ def test_training_node_gets_its_weighted_share_of_the_uplink() -> None:
     core = world.nodes[0].core
     assert core is not None
     weights = {
-        node.name: core.machines.rules.weights.partner(node.certificate.peer_id) for node in world.nodes[1:]
+        node.name: core.machines.rules.weights.partner_weight(node.certificate.peer_id)
+        for node in world.nodes[1:]
     }
     assert weights["reader-0"] > 1.5 * weights["reader-1"] == 1.5 * weights["reader-2"]
     for name in ("reader-1", "reader-2"):

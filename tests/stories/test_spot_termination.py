@@ -60,7 +60,7 @@ def test_with_notice_a_burst_of_publications_is_not_lost(seed: int) -> None:
     assert lost(world, made) == []
     assert told(world, 0, DrainCompleted)
     assert all(short.copies for short in report.below)
-    assert core(world, 1).machines.repair.below(world.nodes[1].clock()) == []
+    assert core(world, 1).machines.repair.under_replicated(world.nodes[1].clock()) == []
 
 
 def test_short_drain_saves_the_most_valuable_and_lists_the_rest() -> None:

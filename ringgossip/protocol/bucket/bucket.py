@@ -103,7 +103,9 @@ class BucketMachine:
             pending=pending,
             is_held=is_held,
         )
-        self.kept = KeptVersions(context, contents=contents, discovery=discovery, older_version_repair=older_version_repair)
+        self.kept = KeptVersions(
+            context, contents=contents, discovery=discovery, older_version_repair=older_version_repair
+        )
         self._auditor = Auditor(context, access=access, discovery=discovery)
         self._verification = Verification(context, access=access, discovery=discovery, uploads=self.uploads)
         self._is_used = False  # whether we have a bucket, or have seen a member that has one

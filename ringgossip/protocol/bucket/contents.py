@@ -116,7 +116,8 @@ class Contents:
     def evidence(self, record: Record, *, is_exact: bool) -> Holder:
         """Return how sure the bucket's copy of a version is; `NONE` if there is none.
 
-        Unless `is_exact`, a later version stands in for it. `replicas/holdings/required_copies.py` says what suffices.
+        Unless `is_exact`, a later version stands in for it. `replicas/holdings/required_copies.py` says what
+        suffices.
         """
         if not (self.has_exactly(record) if is_exact else self.has(record)):
             return Holder.NONE

@@ -30,8 +30,8 @@ from ringgossip.protocol.bucket.jobs import (
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketChanged, BucketRead, Out, Send
 from ringgossip.protocol.replicas.holdings.replica_map import (
+    ENTRIES_PER_MESSAGE,
     LIST_PAUSE,
-    PART,
     entries_of,
     entry_of,
     key_hash_of,
@@ -208,9 +208,12 @@ class Discovery:
                 removed.append(before)
         if not report:
             return out
-        for at in range(0, max(len(stored), len(removed)), PART):
+        for at in range(0, max(len(stored), len(removed)), ENTRIES_PER_MESSAGE):
             out += self._report(
-                BucketNews(b"".join(stored[at : at + PART]), b"".join(removed[at : at + PART]))
+                BucketNews(
+                    b"".join(stored[at : at + ENTRIES_PER_MESSAGE]),
+                    b"".join(removed[at : at + ENTRIES_PER_MESSAGE]),
+                )
             )
         return out
 
@@ -419,10 +422,14 @@ class Discovery:
         return [
             Send(
                 sender,
-                BucketList(b"".join(entries[at : at + PART]), at == 0, at + PART >= len(entries)),
+                BucketList(
+                    b"".join(entries[at : at + ENTRIES_PER_MESSAGE]),
+                    at == 0,
+                    at + ENTRIES_PER_MESSAGE >= len(entries),
+                ),
                 LINK,
             )
-            for at in range(0, len(entries) or 1, PART)
+            for at in range(0, len(entries) or 1, ENTRIES_PER_MESSAGE)
         ]
 
     def list_received(self, message: BucketList, sender: PeerId, now: float) -> Out:

@@ -29,7 +29,7 @@ from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, FetchM
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
-from ringgossip.protocol.policy.wanting import refusal_code
+from ringgossip.protocol.policy.census import refusal_code
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 from ringgossip.protocol.replicas.redundancy.lost_versions import GRACE
@@ -147,13 +147,13 @@ class Fetches:
         record = next((version for version in known if entry_of(version) == entry), None)
         if record is None:
             return self._discovery.describe(key.hash, now)
-        if record in self._versions.held(key) or not self._contents.has_exactly(record):
+        if record in self._versions.claimed_versions(key) or not self._contents.has_exactly(record):
             return []
         self._requested.setdefault(key, False)
         self._pending.check(key, now)
-        if record != self._placement.current(newest):
+        if record != self._placement.current_version(newest):
             return self._older_versions.fetch(record, now)
-        self._demand.ask(key, record.sequence)
+        self._demand.request(key, record.sequence)
         return [] if key in self._fetching else self._transfer.want(record, now)
 
     def needed(self, notice: BucketNeeded, now: float) -> Out:
@@ -250,12 +250,12 @@ class Fetches:
             return True
         if not self._first_read.is_awaited(record):
             return False
-        return self._demand.is_asked(record) or not self._catalog.newer_author(record)
+        return self._demand.is_requested(record) or not self._catalog.newer_author(record)
 
     def _urgency(self, record: Record) -> _Urgency:
         if self._is_awaited(record):
             return _Urgency.AWAITED
-        if self._demand.is_asked(record) or record != self._catalog.get(record.key):
+        if self._demand.is_requested(record) or record != self._catalog.get(record.key):
             # An older version is fetched only on request, or because no newer one is left.
             return _Urgency.ASKED
         return _Urgency.SELECTED if self._first_read.is_selected(record) else _Urgency.OTHER
@@ -269,7 +269,7 @@ class Fetches:
             return []
         del self._fetching[key]
         self._pending.check(key, now)
-        return [WantChanged(newest, True)] if record != newest and self._wants.wanting(newest) else []
+        return [WantChanged(newest, True)] if record != newest and self._wants.our_verdict(newest) else []
 
     def _start(self, now: float) -> Out:
         out: Out = []
@@ -294,7 +294,7 @@ class Fetches:
 
     def _is_beyond_keep(self, record: Record) -> bool:
         is_newest = record == self._catalog.get(record.key)
-        return is_newest and refusal_code(self._wants.wanting(record)) == "evicted"
+        return is_newest and refusal_code(self._wants.our_verdict(record)) == "evicted"
 
     def _may_start(self, record: Record, urgency: _Urgency) -> bool:
         first_read = self._first_read

@@ -38,7 +38,7 @@ class Gaps:
             # A cutoff ends other authors' names, so it is needed even if this artifact was never stored.
             is_needed = newest.withdrawn and (stored > 0 or newest.life.cutoff > 0)
             return newest if is_needed and stored < newest.sequence else None
-        current = self._placement.current(newest)
+        current = self._placement.current_version(newest)
         if current is None or stored > current.sequence or self._contents.has(current):
             return self._lacking_earlier(newest)
         return current
@@ -83,7 +83,7 @@ class Gaps:
         if visible is None or self._successors.target(visible) is not Presence.AWAITED:
             return visible
         # A bucket that never catches up gets the pointer to the checkpoint that it has.
-        held = self._versions.held(lacking.key)
+        held = self._versions.claimed_versions(lacking.key)
         usable = [pointer for pointer in held if self._successors.target(pointer) is Presence.STORED]
         return max(usable, key=lambda pointer: pointer.sequence, default=None)
 
@@ -110,7 +110,7 @@ class Gaps:
         """Return the versions that we hold for `versions`, unless the bucket has enough later ones."""
         if KINDS[newest.kind].live:
             return []
-        held = self._versions.claims(newest.key)
+        held = self._versions.held_with_claims(newest.key)
         known = (*held, *self._contents.records(newest.key))
         history = []
         for record, claims in held.items():

@@ -127,7 +127,7 @@ class JointSteps:
             if not name.startswith(step.folder)
         }
         for key, root in named.items():
-            for record in self._versions.held(key):
+            for record in self._versions.claimed_versions(key):
                 if record.root.startswith(root) and self._is_unsent(record) and not self._steps.of(record):
                     yield record
 

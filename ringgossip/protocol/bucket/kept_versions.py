@@ -31,7 +31,12 @@ class KeptVersions:
     """The state machine that fetches kept versions. It also runs on nodes without keys."""
 
     def __init__(
-        self, context: Context, *, contents: Contents, discovery: Discovery, older_version_repair: OlderVersionRepair
+        self,
+        context: Context,
+        *,
+        contents: Contents,
+        discovery: Discovery,
+        older_version_repair: OlderVersionRepair,
     ) -> None:
         self._catalog = context.catalog
         self._membership = context.membership

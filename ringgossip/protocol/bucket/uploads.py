@@ -313,7 +313,7 @@ class Uploads:
         record = job.record
         if KINDS[record.kind].live and not job.is_urgent:
             return False  # The writer of a database without a snapshot may outrun every attempt.
-        return not record.withdrawn and record not in self._versions.held(record.key)
+        return not record.withdrawn and record not in self._versions.claimed_versions(record.key)
 
     # --- deciding ---------------------------------------------------------------------------------
 
@@ -479,14 +479,14 @@ class Uploads:
         """Return whether a writer is at work, and has a version of this model that is still to go up."""
         if record.kind != "models" or record.withdrawn or not self._claims.is_busy(writer, now):
             return False
-        held = self._replica_map.latest_held(record.key.hash).get(writer, 0)
+        held = self._replica_map.latest_sequences(record.key.hash).get(writer, 0)
         return held > max(self._contents.sequence(record.key), record.life.since)
 
     def _pull(self, record: Record, now: float) -> Out:
         if not self._holders.may_receive(self._me, record):
             return []
-        if not self._wants.wanting(record):
-            self._demand.ask(record.key, record.sequence)
+        if not self._wants.our_verdict(record):
+            self._demand.request(record.key, record.sequence)
         return self._transfer.want(record, now)
 
     # --- starting jobs ----------------------------------------------------------------------------

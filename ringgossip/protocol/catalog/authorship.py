@@ -340,7 +340,7 @@ class Authorship:
             reason = f"its file has changed since {key.text} expired: `ringgossip publish` it, then pin it"
             return [PublishRefused(draft.ticket, reason)]
         if self._is_own_leftover(known, draft):
-            noted = self._flags.overtake(key, draft.root) if has_gone_back(draft, known) else []
+            noted = self._flags.mark_overtaken(key, draft.root) if has_gone_back(draft, known) else []
             return [*noted, Published(draft.ticket, known, unchanged=True, leftover=True)]
         if draft.forced or not self._same(known, draft):
             if is_found_again(known, draft) and not (KINDS[key.kind].live or self._catalog.unlisted(known)):
@@ -586,7 +586,7 @@ class Authorship:
             return []
         return [PublishRefused(ticket, reason, again=True, by_disk=True), *self.next_after(record.key)]
 
-    def met(self, record: Record, ours: Record | None, now: float) -> Out:
+    def on_own_record_received(self, record: Record, ours: Record | None, now: float) -> Out:
         """Republish our version above a received record of ours, which this store has lost or never had.
 
         `ours` is this store's last publication of the artifact. It is also republished if it has our current
@@ -621,7 +621,7 @@ class Authorship:
         ours = self._catalog.get(lost.key) if lost.store == self._store else None
         return ours is not None and descent(lost, ours) is Descent.FORKED
 
-    def tied(self, rival: Record, now: float) -> Out:
+    def on_sequence_conflict(self, rival: Record, now: float) -> Out:
         """Sign above a record of ours that this store never wrote, and that it has tied with or passed."""
         ours = self._catalog.get(rival.key)
         if ours is None or ours.store != self._store or self.is_busy(ours.key):

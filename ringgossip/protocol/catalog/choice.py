@@ -18,7 +18,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.first_read import FirstRead
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.policy.wanting import refusal_code
+from ringgossip.protocol.policy.census import refusal_code
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
@@ -129,7 +129,7 @@ class Choice:
 
     def winning_version(self, listed: list[Record]) -> Record | None:
         """Return the version that counts: the latest one that a living member holds."""
-        return latest(map(self._placement.current, listed))
+        return latest(map(self._placement.current_version, listed))
 
     def is_readable(self, record: Record) -> bool:
         """Return whether this is the newest version of its artifact that can be read here."""
@@ -139,7 +139,7 @@ class Choice:
         """Return the newest version of an artifact that can be read here, also on a shared disk."""
         shown = self._shared_storage.shared_copy(newest.key)
         found = filter(None, [self._versions.visible(newest.key), None if shown is None else shown.record])
-        since = self._older_records.ended_at(newest)
+        since = self._older_records.last_ended_sequence(newest)
         return max(
             (record for record in found if record.sequence > since),
             key=lambda record: record.sequence,
@@ -151,7 +151,7 @@ class Choice:
         found = [
             version
             for newest in self.records(slot)
-            for version in self._older_versions.available(newest.key, across_ends=across_ends)
+            for version in self._older_versions.available_versions(newest.key, across_ends=across_ends)
         ]
         return sorted(found, key=lambda version: precedence(version[0]))
 
@@ -194,7 +194,7 @@ class Choice:
         if (
             newest is None
             or newest not in listed
-            or delivered.sequence <= self._older_records.ended_at(newest)
+            or delivered.sequence <= self._older_records.last_ended_sequence(newest)
         ):
             return False
         roots = [content.root for content in delivered.contents] or [delivered.root]  # or the user's original
@@ -297,7 +297,7 @@ class Choice:
         if winner is None or local.sequence >= winner.sequence or not KINDS[local.kind].has_games:
             return False
         has_deleted_games = descent(local, winner).may_lack_data or deleted_between(local, winner) > 0
-        return has_deleted_games and refusal_code(self._wants.wanting(winner)) == "evicted"
+        return has_deleted_games and refusal_code(self._wants.our_verdict(winner)) == "evicted"
 
     def _instead_of(self, delivered: Entry, local: Record | None, listed: list[Record]) -> Record | Otherwise:
         """Return what becomes of a path that holds a delivery, given the best local version."""
@@ -337,7 +337,7 @@ class Choice:
             self._catalog.is_rotated_out(newest) and self._catalog.is_unlisted(record.key)
         ):
             return None, None
-        local = [self.readable(newest), *self._versions.held(newest.key)]
+        local = [self.readable(newest), *self._versions.claimed_versions(newest.key)]
         fitting = [bundle for bundle in local if bundle is not None and belongs_to(bundle, record)]
         coming = None if self._catalog.unlisted(newest) else newest
         return coming, max(fitting, key=lambda bundle: bundle.sequence, default=None)

@@ -101,8 +101,8 @@ class Pointing:
         return [version for version in held if is_older(version, pointer)]
 
     def _held(self, newest: Record) -> list[Record]:
-        since = self._older_records.ended_at(newest)
-        found = (*self._versions.held(newest.key), self._choice.readable(newest))
+        since = self._older_records.last_ended_sequence(newest)
+        found = (*self._versions.claimed_versions(newest.key), self._choice.readable(newest))
         return [version for version in found if version is not None and version.sequence > since]
 
     def _is_held(self, chosen: Record | Otherwise, delivered: Entry, pointers: Sequence[Stamped]) -> bool:

@@ -58,7 +58,7 @@ class Backlog:
 
     def enqueue(self, record: Record, now: float) -> None:
         """Queue a version for a slot, or park it if no source serves it."""
-        self.quotas.leave(record.key)
+        self.quotas.dequeue(record.key)
         holders = self._supply.candidates(record)
         if not self._supply.is_served(record, holders, now):
             self.queue.leave(record.key)

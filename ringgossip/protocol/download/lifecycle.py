@@ -97,7 +97,7 @@ class Lifecycle:
             self._backlog.await_source(record, holders, now)
             return []
         if isinstance(full := self._backlog.quotas.verdict(record), No):
-            is_first = self._backlog.quotas.hold(record, now)
+            is_first = self._backlog.quotas.enqueue(record, now)
             return _stalled(record, full.sentence) if is_first else []
         if self._awaits_earlier_save(record, now):
             postponed.append(entry)
@@ -152,7 +152,7 @@ class Lifecycle:
             pull.vouches = lambda peer: (
                 self._supply.name_of(peer) == record.origin or self._supply.confirmed(peer, record)
             )
-        return [*self.delete_partials(self._backlog.quotas.begin(record)), Reserve(record)]
+        return [*self.delete_partials(self._backlog.quotas.charge_download(record)), Reserve(record)]
 
     def settle_lane(self, pull: Pull) -> None:
         """Replace the estimated lane, now that the missing chunks are known. `VACUUM` changes them all."""
@@ -214,7 +214,7 @@ class Lifecycle:
         """Free a download's slot and request state."""
         self._slots.remove(pull)
         self._inventory.partial.pop(pull.root, None)
-        self._inventory.elsewhere.pop(pull.root, None)
+        self._inventory.chunks_at_peers.pop(pull.root, None)
         self._scheduler.forget(pull.root)
 
     def drop(self, pull: Pull, keep: bool, now: float) -> Out:
@@ -292,7 +292,7 @@ class Lifecycle:
     def refuse(self, pull: Pull, reason: str, keep: bool, now: float) -> Out:
         """Stop a download whose content is invalid, and do not retry it."""
         out = self._backlog.backoff.clear(pull.record.key)
-        out += self.delete_partials(self._backlog.quotas.discard(pull.record.key))
+        out += self.delete_partials(self._backlog.quotas.refund_download(pull.record.key))
         return [*out, *self._backlog.reject(pull.record, reason), *self.drop(pull, keep, now)]
 
 

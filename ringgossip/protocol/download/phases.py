@@ -131,7 +131,7 @@ class Phases:
         self._lifecycle.settle_lane(pull)
         record = pull.record
         self._inventory.partial[root] = (record, pull.have)
-        self._inventory.elsewhere[root] = pull.holders
+        self._inventory.chunks_at_peers[root] = pull.holders
         missing = pull.count - pull.have.count
         out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
         if pull.from_bucket and pull.needed:

@@ -62,7 +62,7 @@ class Progress:
         for record in (
             *self._backlog.queue.records(),
             *(record for _, record, _ in self.refused()),
-            *self._backlog.quotas.waiting(),
+            *self._backlog.quotas.waiting_records(),
         ):
             yield record, record.size
         for parked in self._backlog.unserved:

@@ -116,7 +116,7 @@ class RequestScheduler:
 
     def link_opened(self, peer: PeerId, now: float) -> None:
         """Add a newly linked peer as a source."""
-        limit = TokenBucket(self._rules.limit_of(peer).rate, now, LATE)
+        limit = TokenBucket(self._rules.bandwidth_limit_of(peer).rate, now, LATE)
         self.sources[peer] = ChunkSource(peer, self._strikes.pop(peer, 0), bucket=limit)
 
     def link_broken(self, peer: PeerId) -> ChunkSource | None:
@@ -150,7 +150,7 @@ class RequestScheduler:
         """Set the total receive rate limit, and reload the per-peer limits from the rules."""
         self._bucket.set_rate(total, now, LATE)
         for source in self.sources.values():
-            source.bucket.set_rate(self._rules.limit_of(source.peer).rate, now, LATE)
+            source.bucket.set_rate(self._rules.bandwidth_limit_of(source.peer).rate, now, LATE)
 
     def cancel(self, root: bytes) -> Out:
         """Cancel all outstanding chunk requests for this root."""

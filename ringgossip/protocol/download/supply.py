@@ -85,7 +85,7 @@ class Supply:
 
     def needs_peers(self, record: Record) -> bool:
         """Return whether a version's content is neither empty, nor here, nor coming from the bucket."""
-        is_here = not record.size or self._inventory.complete(record.root) is not None
+        is_here = not record.size or self._inventory.complete_record(record.root) is not None
         return not is_here and not self.from_bucket(record)
 
     def may_serve(self, peer: PeerId, now: float, record: Record | None = None) -> bool:

@@ -249,7 +249,7 @@ class Transfer:
         With `running=False`, a download that has already reserved its space continues.
         """
         self.backlog.remove(key)
-        self.quotas.leave(key)
+        self.quotas.dequeue(key)
         self.scheduler.limit(key, None)
         pull = self._slots.by_key.get(key)
         if pull is None or (not running and pull.phase is not Phase.RESERVING):
@@ -261,7 +261,7 @@ class Transfer:
 
     def ended(self, key: ArtifactKey, now: float) -> Out:
         """Stop downloading an unlisted artifact, and delete those partial files that count for a quota."""
-        return self.unwant(key, now) + self._lifecycle.delete_partials(self.quotas.discard(key))
+        return self.unwant(key, now) + self._lifecycle.delete_partials(self.quotas.refund_download(key))
 
     def discard(self, root: bytes) -> Out:
         """Delete what has arrived of a content, unless it is being downloaded."""

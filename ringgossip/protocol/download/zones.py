@@ -22,8 +22,8 @@ from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Pull, Stripes
 from ringgossip.protocol.download.sources import Ask, ChunkSource
 from ringgossip.protocol.links.connections import nearest
+from ringgossip.protocol.policy.census import rendezvous
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.wanting import rendezvous
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
 
@@ -176,7 +176,7 @@ class Zones:
         return list(dict.fromkeys(silent + new))
 
     def _is_worth_dialling(self, peer: PeerId) -> bool:
-        is_down = self._suspected(peer) or self._rules.is_remembered(peer)
+        is_down = self._suspected(peer) or self._rules.is_in_grace_period(peer)
         return peer != self._me and peer not in self._sources and not is_down
 
     def _received(self, pull: Pull) -> int:

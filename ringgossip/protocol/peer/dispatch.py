@@ -73,7 +73,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.DialMe], on_members.on_dial_requested),
     **_message([wire.SignalTold], on_members.on_forwarded_signal),
     **_message([wire.Certificates], on_certificates.on_certificates_received),
-    **_message([wire.Extensions], on_certificates.extensions_received),
+    **_message([wire.Extensions], on_certificates.on_extensions_received),
     **_message(
         [wire.NewGossipKey], lambda m, msg, peer, _, now: m.key_rotation.ordered(msg.order, peer, now)
     ),
@@ -89,9 +89,13 @@ _MESSAGES: dict[type, _Row] = {
         [wire.BatchWanted], lambda m, msg, peer, _, now: m.batches.requested(msg, peer, now), MEMBERSHIP
     ),
     **_message(_ANTI_ENTROPY, on_records.on_anti_entropy_message),
-    **_message([wire.VersionsWanted], lambda m, msg, peer, _, now: m.older_versions.answer(msg, peer)),
-    **_message([wire.HistoryWanted], lambda m, msg, peer, _, now: m.recall.answer(msg, peer, now)),
-    **_message([wire.HistoryList], lambda m, msg, peer, _, now: m.recall.listed(msg, peer)),
+    **_message(
+        [wire.VersionsWanted], lambda m, msg, peer, _, now: m.older_versions.on_versions_wanted(msg, peer)
+    ),
+    **_message(
+        [wire.HistoryWanted], lambda m, msg, peer, _, now: m.trash_queries.on_history_wanted(msg, peer, now)
+    ),
+    **_message([wire.HistoryList], lambda m, msg, peer, _, now: m.trash_queries.on_history_list(msg, peer)),
     # Chunks.
     **_message(
         _FROM_HOLDERS,
@@ -108,7 +112,9 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.Holding], on_copies.on_holdings_update, TRANSFERS),
     **_message([wire.HoldingsDigest], on_copies.on_holdings_message, MEMBERSHIP),
     **_message([wire.HoldingsWanted, wire.HoldingsList], on_copies.on_holdings_message),
-    **_message([wire.AbsentHolder], lambda m, msg, peer, _, now: m.awaiting.reported(msg, peer, now)),
+    **_message(
+        [wire.AbsentHolder], lambda m, msg, peer, _, now: m.absent_holders.on_absence_reported(msg, peer, now)
+    ),
     **_message([wire.Relayed], on_copies.on_relayed_holdings),
     **_message([wire.PledgeWanted], lambda m, msg, peer, _, now: m.eviction.receive(msg, peer, now)),
     **_message([wire.Pledged], on_copies.on_pledge_answered),
@@ -116,7 +122,8 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.Verified], lambda m, msg, peer, _, now: m.verification.receive(msg, peer)),
     **_message([wire.PlaceWanted], on_copies.on_location_requested),
     **_message(
-        [wire.Placed], lambda m, msg, peer, _, now: m.shared_storage.placed(peer, msg.entry, msg.place, now)
+        [wire.Placed],
+        lambda m, msg, peer, _, now: m.shared_storage.on_location_received(peer, msg.entry, msg.place, now),
     ),
     **_message(_ABOUT_BUCKET, lambda m, msg, peer, _, now: m.bucket.receive(msg, peer, now)),
     # Requests.
@@ -149,11 +156,12 @@ _NOTICES: dict[type, _Row] = {
     **_notice(core.WantChanged, on_records.on_want_changed),
     **_notice(core.RankChanged, on_records.on_rank_changed),
     **_notice(core.Expired, on_records.on_record_expired),
-    **_notice(core.Retired, lambda m, notice, now: on_records.ended(m, notice.record, now)),
+    **_notice(core.Retired, lambda m, notice, now: on_records.on_artifact_ended(m, notice.record, now)),
     **_notice(core.Rescanned, on_copies.on_artifact_rescanned),
     **_notice(core.SurvivorChanged, on_records.on_survivor_changed),
     **_notice(
-        core.OlderVersionKnown, lambda m, notice, now: m.survivors.older_version_known(notice.record.key, now)
+        core.OlderVersionKnown,
+        lambda m, notice, now: m.lost_versions.on_older_version_known(notice.record.key, now),
     ),
     **_notice(core.RemoveCopy, on_copies.remove),
     **_notice(
@@ -191,7 +199,7 @@ def receive(
         if kind in _LINKS_ONLY:
             # Any holder of the gossip key could forge the sender of a datagram.
             reason = f"sent {kind.__name__} as a datagram"
-            return finish(m, on_members.misbehaved(m, sender, reason, now), now)
+            return finish(m, on_members.on_protocol_violation(m, sender, reason, now), now)
     else:
         if m.dialing.peer_of(source) != sender:
             if source in m.links_on_hold:
@@ -202,7 +210,7 @@ def receive(
     try:
         out = handler(m, message, sender, source, now)
     except PeerMisbehaved as error:
-        out = on_members.misbehaved(m, sender, str(error), now)
+        out = on_members.on_protocol_violation(m, sender, str(error), now)
         scope = ALL
     return finish(m, out, now, scope)
 

@@ -127,14 +127,14 @@ class PeerCore:
         m.retention_rules.changed(None, now)
         m.bucket.start(now)
         m.batches.start(now)
-        m.earlier.changed(now)
+        m.older_version_repair.schedule_round(now)
         out: Out = []
         revocation = m.catalog.revocation(m.signer.certificate)
         if revocation is not None:
             out += on_certificates.on_own_revocation(m, revocation)
         out.append(PersistCertificate(m.signer.certificate.der))
         out += m.membership.start(now)
-        m.survivors.check_all(now)
+        m.lost_versions.schedule_full_scan(now)
         out += self._scan_restored_catalog(now)
         return finish(m, out, now)
 
@@ -151,7 +151,7 @@ class PeerCore:
             can_wait = is_large_catalog and record.size <= SMALL_BYTES and not KINDS[record.kind].essential
             if can_wait or m.inventory.holds(record):
                 continue
-            if m.demand.is_backup_copy(record) and not m.demand.is_asked(record):
+            if m.demand.is_backup_copy(record) and not m.demand.is_requested(record):
                 continue  # Backup holders are chosen by the rescan that follows once membership has settled.
             if m.wants.wants_now(record, now):
                 out += m.transfer.want(record, now)
@@ -182,15 +182,15 @@ class PeerCore:
     def change_rules(self, settings: RuleSettings, now: float) -> list[Effect]:
         """Apply a reloaded configuration. With `keep:`, call `delivery_checked` for every path again."""
         m = self.machines
-        m.needs.clear()
+        m.delivery_needs.clear()
         old_metadata = m.rules.facts()
         old_keep = m.rules.settings.keep
         out = m.rules.change_settings(settings, now)
         if settings.keep != old_keep:
-            m.eviction.keep_reloaded(now)
+            m.eviction.on_keep_reloaded(now)
         m.keep.tick(now)
         m.retention_rules.changed(None, now)
-        m.trash.limits_changed(now)
+        m.trash.on_limits_changed(now)
         out += m.serving.set_limits(settings.bandwidth.send_bytes_per_second, settings.budget, now)
         m.forwarding.change(settings.forward, now)
         out += m.transfer.set_limits(settings.bandwidth.receive_bytes_per_second, now)
@@ -202,14 +202,14 @@ class PeerCore:
     ) -> list[Effect]:
         """Note what a path of `deliver:` holds after each attempt to update it. Needed only with `keep:`."""
         m = self.machines
-        return finish(m, m.needs.checked(folder, slot, has, links, is_there, now), now)
+        return finish(m, m.delivery_needs.on_path_checked(folder, slot, has, links, is_there, now), now)
 
     def fetch_earlier(self, record: Record, now: float) -> list[Effect]:
         """Download a verified earlier version and keep it, unless this node has removed it before."""
         m = self.machines
         out: Out = []
-        if m.earlier.wants(record) and m.demand.may_receive(record):
-            out += m.earlier.fetch(record, now)
+        if m.older_version_repair.wants(record) and m.demand.may_receive(record):
+            out += m.older_version_repair.fetch(record, now)
         return finish(m, out, now)
 
     def day_changed(self, day: int, now: float) -> list[Effect]:
@@ -226,7 +226,7 @@ class PeerCore:
         out += m.clock.read(wall, now)
         m.remembered.clock_read(now)
         m.keep.tick(now)
-        out += m.expiry.clock_changed(now)
+        out += m.expiry.on_clock_changed(now)
         return finish(m, out, now)
 
     def disk_changed(self, disk: DiskUse | None, now: float) -> list[Effect]:
@@ -234,13 +234,13 @@ class PeerCore:
         m = self.machines
         old_metadata = m.rules.facts()
         old_disk = m.rules.disk
-        m.trash.disk_measured(disk, now)
-        new_disk = m.trash.as_free(disk)  # The policy counts the trash as free space.
-        out = m.rules.disk_changed(new_disk, now)
-        m.undo.disk_measured(now)
-        m.eviction.disk_measured(now)
-        out += m.backups.disk_measured(now)
-        for record in m.growing.disk_measured():
+        m.trash.on_disk_measured(disk, now)
+        new_disk = m.trash.disk_without_trash(disk)  # The policy counts the trash as free space.
+        out = m.rules.on_disk_measured(new_disk, now)
+        m.undo.on_disk_measured(now)
+        m.eviction.on_disk_measured(now)
+        out += m.backups.on_disk_measured(now)
+        for record in m.growing.on_disk_measured():
             out += m.flags.forget_eviction(record.key)
             if m.wants.wants_now(record, now):
                 out += m.transfer.want(record, now)
@@ -257,7 +257,7 @@ class PeerCore:
         m.membership.acquaint(metas)
         m.anti_entropy.acquainted(now)
         m.membership.catalog_changed()
-        m.rules.members_changed(now)
+        m.rules.on_members_changed(now)
 
     def preload_certificates(self, source: "PeerCore | Iterable[NodeCertificate]") -> None:
         """Before `acquaint`, load the members' certificates, or share another core's to save memory."""
@@ -278,7 +278,7 @@ class PeerCore:
 
     def collector_read(self, records: Iterable[Record]) -> None:
         """Set the versions that the local collector has read; `keep:` evicts no other listed database."""
-        self.machines.guard.collector_read(records)
+        self.machines.guard.on_collector_read(records)
 
     # --- user requests ----------------------------------------------------------------------------
 
@@ -304,7 +304,7 @@ class PeerCore:
     ) -> list[Effect]:
         """Handle the result of `CompareGames`."""
         m = self.machines
-        return finish(m, m.predecessors.compared(missing, problem, now), now)
+        return finish(m, m.predecessors.on_games_compared(missing, problem, now), now)
 
     def begin_extraction(
         self, has_file: Callable[[Record], bool], reserved: int, now: float
@@ -314,15 +314,15 @@ class PeerCore:
 
     def extracted(self, job: ExtractJob, extract: Record | None, now: float) -> list[Effect]:
         """Remove a predecessor whose extract is published; None: its successor has all its rows."""
-        return finish(self.machines, self.machines.extraction.succeeded(job, extract, now), now)
+        return finish(self.machines, self.machines.extraction.on_job_succeeded(job, extract, now), now)
 
     def extraction_failed(self, job: ExtractJob, reason: str, now: float, *, is_final: bool) -> None:
         """Keep a predecessor whole, and report why."""
-        self.machines.extraction.failed(job, reason, now, is_final=is_final)
+        self.machines.extraction.on_job_failed(job, reason, now, is_final=is_final)
 
     def end_outdated_extracts(self, now: float) -> list[Effect]:
         """End those of our extracts whose source has ended."""
-        return finish(self.machines, self.machines.extraction.end_outdated(now), now)
+        return finish(self.machines, self.machines.extraction.end_outdated_extracts(now), now)
 
     def need_copies(self, record: Record, copies: int, tried: dict[PeerId, None], now: float) -> list[Effect]:
         """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""
@@ -340,7 +340,7 @@ class PeerCore:
     def copy_verified(self, record: Record, intact: bool, now: float) -> list[Effect]:
         """Handle the result of `VerifyCopy`."""
         m = self.machines
-        return finish(m, m.verification.hashed(record, intact, now), now)
+        return finish(m, m.verification.on_copy_hashed(record, intact, now), now)
 
     def poll_reports(self, now: float) -> list[Effect]:
         """Poll the other members for status reports, for the cluster overview."""
@@ -411,7 +411,7 @@ class PeerCore:
     ) -> list[Effect]:
         """Handle a newly opened, mutually authenticated link."""
         m = self.machines
-        return finish(m, on_links.opened(m, link, peer, certificate, address, dialled, now), now)
+        return finish(m, on_links.on_link_opened(m, link, peer, certificate, address, dialled, now), now)
 
     def link_broken(self, link: LinkId, reason: str, now: float) -> list[Effect]:
         """Handle a link that closed or broke."""
@@ -514,7 +514,7 @@ class PeerCore:
     def misbehaved(self, sender: PeerId, reason: str, now: float) -> list[Effect]:
         """Count a member's protocol violation, and emit a rate-limited event."""
         m = self.machines
-        return finish(m, on_members.misbehaved(m, sender, reason, now), now)
+        return finish(m, on_members.on_protocol_violation(m, sender, reason, now), now)
 
     # --- records ----------------------------------------------------------------------------------
 
@@ -635,7 +635,7 @@ class PeerCore:
     def rejected(self, record: Record, reason: str, final: bool, now: float) -> list[Effect]:
         """Handle a download that could not be finalised."""
         m = self.machines
-        m.clean_ups.rejected(record)
+        m.hidden_deletions.on_download_rejected(record)
         return finish(m, m.transfer.phases.rejected(record, reason, final, now), now)
 
     def replica_closed(self, key: ArtifactKey, now: float) -> list[Effect]:
@@ -671,7 +671,7 @@ class PeerCore:
     def location_checked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
         """Handle the result of `CheckLocation`, a check of a file on the shared disk."""
         m = self.machines
-        return finish(m, m.shared_storage.location_checked(record, path, reason, now), now)
+        return finish(m, m.shared_storage.on_location_checked(record, path, reason, now), now)
 
     def reserved(
         self, root: bytes, manifest: Manifest | None, now: float, base: Manifest | None = None
@@ -683,7 +683,7 @@ class PeerCore:
     def reserve_refused(self, root: bytes, reason: str, now: float) -> list[Effect]:
         """Handle a failed `Reserve`."""
         m = self.machines
-        m.trash.limits_changed(now)
+        m.trash.on_limits_changed(now)
         return finish(m, m.transfer.phases.reserve_refused(root, reason, now), now)
 
     def pages_found(self, root: bytes, found: dict[bytes, bytes], now: float) -> list[Effect]:

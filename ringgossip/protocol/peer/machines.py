@@ -199,7 +199,7 @@ class Machines:
         self.retirements = Retirements(self.catalog, self.settings.replicas)
         self.flags = PersistedFlags(restored.flags)
         self.fallbacks = Fallbacks()
-        self.ranking = Ranking(self.catalog, self.fallbacks.current)
+        self.ranking = Ranking(self.catalog, self.fallbacks.current_version)
 
     def _build_members(
         self,
@@ -280,7 +280,7 @@ class Machines:
             # The machines that wait for an outdated record all build on the admitted ones.
             is_awaited=lambda record: (
                 self.older_versions.awaits(record)
-                or self.earlier.awaits(record)
+                or self.older_version_repair.awaits_verification(record)
                 or self.authorship.has_passed(record)
             ),
         )
@@ -299,14 +299,16 @@ class Machines:
     def _build_holdings(self, restored: Restored) -> None:
         """Construct the tables of our copies and those of others, and the uploads from ours."""
         # Quotas count every held version, and ask `versions` what a download would replace.
-        self.inventory = Inventory(on_change=lambda record, is_held: self.quotas.held(record, is_held))
+        self.inventory = Inventory(
+            on_change=lambda record, is_held: self.quotas.on_holding_changed(record, is_held)
+        )
         self.serving = Serving(
             settings=self.settings.upload,
             inventory=self.inventory,
             rng=self._rng,
             now=self.started_at,
             limit_of=self.rules.rate_limit_of,
-            weight_of=self.rules.weights.partner,
+            weight_of=self.rules.weights.partner_weight,
             budget=self.settings.rules.budget,
             spent=restored.spent,
             rate=self.settings.rules.bandwidth.send_bytes_per_second,
@@ -334,7 +336,7 @@ class Machines:
         key_holders = KeyHolders(
             self.membership,
             # `wants` needs placement, which counts the bucket's copy only while a member has its keys.
-            wanting_of=lambda peer, record, asked: self.wants.wanting_of(peer, record, asked),
+            wanting_of=lambda peer, record, asked: self.wants.verdict_for(peer, record, asked),
         )
         bucket_contents = Contents(self.catalog, key_holders)
         self.older_records = OlderRecords(self.catalog, self.versions, self.replica_map, bucket_contents)
@@ -350,7 +352,7 @@ class Machines:
             fallbacks=self.fallbacks,
             bucket=bucket_contents,
         )
-        self.awaiting = AbsentHolders(
+        self.absent_holders = AbsentHolders(
             membership=self.membership,
             dialing=self.dialing,
             clock=self.clock,
@@ -379,7 +381,7 @@ class Machines:
             versions=self.versions,
             placement=self.placement,
             demand=self.demand,
-            absent_holders=self.awaiting,
+            absent_holders=self.absent_holders,
             # `shared_storage` looks up the versions that we want; if that fails, we want our own copy.
             is_unreadable=lambda record, asked: self.shared_storage.is_unreadable(record, asked),
             # `keep` cancels the downloads that we no longer want, so it needs both `wants` and `transfer`.
@@ -398,7 +400,7 @@ class Machines:
         )
         self.spreading = Spreading(
             self.rules,
-            holders=self.wants.holders,
+            holders=self.wants.chosen_holders,
             member=self.membership.member,
             alive=self.membership.alive,
             rng=self._rng,
@@ -430,7 +432,7 @@ class Machines:
             bucket=self.pending_fetches,
             lag=self.membership.lag,
             # Whether the replaced version stays depends on the guard and on repair, which need downloads.
-            finalising=lambda record: self.clean_ups.finalising(record),
+            finalising=lambda record: self.hidden_deletions.finalise_download(record),
             # `older_versions` starts the downloads of exact versions, which must not move on to a later one.
             is_requested=lambda record: self.older_versions.is_fetching(record),
         )
@@ -475,7 +477,7 @@ class Machines:
             has_token_expired=self._has_token_expired,
             may_be_routine=self.announcing.may_be_routine,
             # Whether our previous version stays depends on extraction, which publishes too.
-            persisting=lambda record: self.clean_ups.persisting(record),
+            persisting=lambda record: self.hidden_deletions.persist_own_version(record),
             # `retention_rules` gives each draft its lifetime, and later publishes its end.
             with_terms=lambda draft: self.retention_rules.applied(draft),
         )
@@ -499,7 +501,7 @@ class Machines:
             first_read=self.first_read,
         )
         self.growing = GrowingFiles(context)
-        self.needs = DeliveryNeeds(context, self.choice, self.growing)
+        self.delivery_needs = DeliveryNeeds(context, self.choice, self.growing)
         self.keep: KeepRules = KeepRules(context, self.growing)
         self.guard = Guard(
             context,
@@ -523,7 +525,7 @@ class Machines:
         """Construct the machines for expired, overwritten and deleted files."""
         self.undo = UndoCopies(context, guard=self.guard, keep=self.keep)
         self.trash = Trash(context, restored.disk)
-        self.recall = TrashQueries(context, self.trash)
+        self.trash_queries = TrashQueries(context, self.trash)
         self.expiry = Expiry(
             context,
             guard=self.guard,
@@ -531,44 +533,46 @@ class Machines:
             undo=self.undo,
             caught_up=self._has_compared,
         )
-        self.stragglers = ExpiredDownloads(
+        self.expired_downloads = ExpiredDownloads(
             self.catalog, self.transfer, self.last_checkpoints, self.placement.save_of
         )
 
     def _build_redundancy(self, context: Context, restored: Restored) -> None:
         """Construct the machines that follow the holders and keep enough copies, also in the bucket."""
         self.rescanner = Rescanner(context)
-        self.departed = DepartedHolders(context)
-        self.relaying = RelayedReceipts(context, self.valid_certificate)
+        self.departed_holders = DepartedHolders(context)
+        self.relayed_receipts = RelayedReceipts(context, self.valid_certificate)
         self.backups: BackupCopies = BackupCopies(context, guard=self.guard, eviction=self.eviction)
-        self.earlier: OlderVersionRepair = OlderVersionRepair(
+        self.older_version_repair: OlderVersionRepair = OlderVersionRepair(
             context,
             older_versions=self.older_versions,
             guard=self.guard,
             eviction=self.eviction,
-            absent_holders=self.awaiting,
+            absent_holders=self.absent_holders,
             flags=restored.flags,
         )
         self.repair = Repair(context, due_at_backups=self.announcing.due_at_backups)
-        self.survivors = LostVersions(context, self.older_versions, self.repair, self.earlier)
+        self.lost_versions = LostVersions(
+            context, self.older_versions, self.repair, self.older_version_repair
+        )
         self.batches: Batches = Batches(
             context,
             audience=self.audience,
             outline=self.outline,
             knows_set=self.knows_set,
             unverified=self.admission.waiting,
-            lost_versions=self.survivors,
+            lost_versions=self.lost_versions,
         )
         self.bucket = BucketMachine(
             context,
             self.settings.rules.bucket,
             self.pending_fetches,
             self.older_versions,
-            self.earlier,
+            self.older_version_repair,
             access=self.bucket_access,
             first_read=self.first_read,
             orders=self._orders,
-            is_held=self.survivors.is_held_by_member,
+            is_held=self.lost_versions.is_held_by_member,
             is_caught_up=self._has_compared_or_has_no_seeds,
         )
         self.drain = Drain(
@@ -593,18 +597,18 @@ class Machines:
             end=self.retention_rules.expire,
             caught_up=self._has_compared,
         )
-        self.clean_ups: HiddenDeletions = HiddenDeletions(
+        self.hidden_deletions: HiddenDeletions = HiddenDeletions(
             context,
             extraction=self.extraction,
             quotas=self.quotas,
             unsent_versions=self.unsent_versions,
-            hand_over=self.earlier.hand_over,
+            hand_over=self.older_version_repair.hand_over,
         )
 
     def _build_requests(self, context: Context, restored: Restored) -> None:
         """Construct the machines that answer users and other nodes."""
         self.tasks = Tasks()
-        self.explainer = Explainer(context, self.shared_storage, self.guard, self.awaiting)
+        self.explainer = Explainer(context, self.shared_storage, self.guard, self.absent_holders)
         self.fetching = Fetching(context, self.shared_storage)
         self.pending_offers = PendingOffers(restored.flags)
         self.offers = Offers(
@@ -647,33 +651,40 @@ class Machines:
             self.pushes,
             self.repair,
             self.eviction,
-            self.relaying,
+            self.relayed_receipts,
             self.shared_storage,
             self.key_rotation,
             self.expiry,
             self.retention_rules,
             self.refusal_summary,
             self.older_versions,
-            self.survivors,
+            self.lost_versions,
             self.bucket,
             self.undo,
             self.remembered,
             self.predecessors,
-            self.stragglers,
-            self.earlier,
+            self.expired_downloads,
+            self.older_version_repair,
             self.archiving,
             self.drain,
             self.announcing,
             self.batches,
             self.backups,
-            self.awaiting,
+            self.absent_holders,
             self.trash,
             self.ranking,
             self.retirements,
-            self.departed,
+            self.departed_holders,
             self.keep,
         )
-        of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
+        of_transfers = (
+            self.breakers,
+            self.dialing,
+            self.serving,
+            self.transfer,
+            self.lost_versions,
+            self.bucket,
+        )
         return Schedule(
             membership=self.membership,
             timed=timed,
@@ -697,7 +708,7 @@ class Machines:
         self.versions.restore(holdings, restored.history)
         for record in self.versions.all_visible():
             if record.origin == self.name:
-                self.unsent_versions.published(record, self.started_at)
+                self.unsent_versions.on_version_published(record, self.started_at)
         self.replica_map.restore()
         self.expiry.restore(restored.flags)
         self.undo.restore(restored.flags)
@@ -708,8 +719,8 @@ class Machines:
             self.ranking.restore(record, self.started_at)
         self.keep.restore(restored.flags, holdings)
         self.membership.catalog_changed()
-        for key, sequence, priority in self.flags.asked():
-            self.demand.ask(key, sequence, priority)
+        for key, sequence, priority in self.flags.requests():
+            self.demand.request(key, sequence, priority)
 
     def count(self, name: str, amount: int = 1) -> None:
         """Add to a counter."""
@@ -726,11 +737,11 @@ class Machines:
 
     def _is_record_needed(self, record: Record) -> bool:
         """Return whether we hold a version of an ended artifact, or its end has yet to reach the bucket."""
-        return bool(self.versions.claims(record.key)) or self.bucket.uploads.awaits_end(record)
+        return bool(self.versions.held_with_claims(record.key)) or self.bucket.uploads.awaits_end(record)
 
     def _is_artifact_busy(self, key: ArtifactKey) -> bool:
         """Return whether we are publishing an artifact, or finishing its download after its expiry."""
-        return self.authorship.is_busy(key) or self.stragglers.is_finishing(key)
+        return self.authorship.is_busy(key) or self.expired_downloads.is_finishing(key)
 
     def knows_catalog(self) -> bool:
         """Return whether we have read the bucket or, without one, another member's catalog."""
@@ -807,7 +818,7 @@ class Machines:
     def _is_receiving(self, node: str, key: ArtifactKey, since: float) -> bool:
         """Return whether a node is downloading some version of an artifact, and got chunks from us lately."""
         peer = self.membership.peer_named(node)
-        roots = (held.root for held in self.versions.claims(key))
+        roots = (held.root for held in self.versions.held_with_claims(key))
         return peer is not None and any(self.serving.is_sending(peer, root, since) for root in roots)
 
     def _has_token_expired(self, now: float) -> bool:

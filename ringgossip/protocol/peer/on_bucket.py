@@ -107,18 +107,18 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     if notice.is_new and key.origin == m.name:
         out += _report_own_version_stored(m, key)
     if notice.before:
-        m.survivors.copy_dropped(notice.before, now)
+        m.lost_versions.on_copy_dropped(notice.before, now)
     m.bucket.uploads.progressed(newest, now)
     m.pending_fetches.check(key, now)
     m.bucket.kept.check(newest, now)
     m.retention_rules.changed(newest, now)
     if notice.is_new:
-        out += m.survivors.copy_found(key, now)
+        out += m.lost_versions.on_copy_found(key, now)
     else:
-        out += m.survivors.older_version_known(key, now)
+        out += m.lost_versions.on_older_version_known(key, now)
     m.unsent_versions.recount(key)
-    m.drain.changed(key.hash, now)
-    out += m.repair.copied(key, now)
+    m.drain.schedule_recount(key.hash, now)
+    out += m.repair.on_copy_confirmed(key, now)
     return out
 
 

@@ -64,7 +64,7 @@ def on_certificates_received(
             continue
         out += store_certificate(m, certificate, now)
     if first_fault:
-        out += on_members.misbehaved(m, sender, first_fault, now)
+        out += on_members.on_protocol_violation(m, sender, first_fault, now)
     return out
 
 
@@ -99,7 +99,7 @@ def _on_name_retired(m: Machines, order: NodeCertificate, now: float) -> Out:
         # The checkpoints of other authors that its cutoffs had ended are listed again.
         m.series.restore()
         m.rules.rescan(now)
-        m.survivors.check_all(now)
+        m.lost_versions.schedule_full_scan(now)
     m.retention_rules.changed(None, now)
     out += m.retirements.retired(order.name, now)
     out += _on_revocation(m, now)
@@ -117,11 +117,13 @@ def apply_extensions(
     return out, fault
 
 
-def extensions_received(m: Machines, message: Extensions, sender: PeerId, source: Source, now: float) -> Out:
+def on_extensions_received(
+    m: Machines, message: Extensions, sender: PeerId, source: Source, now: float
+) -> Out:
     """Apply the orders that a member sent."""
     out, fault = apply_extensions(m, message.orders, sender, now)
     if fault:
-        out += on_members.misbehaved(m, sender, fault, now)
+        out += on_members.on_protocol_violation(m, sender, fault, now)
     return out
 
 
@@ -151,7 +153,7 @@ def _revocation_of(m: Machines, peer: PeerId) -> NodeCertificate | None:
 def _on_revocation(m: Machines, now: float) -> Out:
     """Handle a revocation: send the revoked peers the proof, and close their links."""
     out = m.membership.credentials_changed(now)
-    m.awaiting.credentials_ended(now)
+    m.absent_holders.on_credentials_ended(now)
     for peer in m.dialing.peers():
         proof = _revocation_of(m, peer)
         if proof is not None:

@@ -3,14 +3,10 @@
 Each function passes one event to the state machines that it concerns, and returns their effects. `m` holds
 them all: `machines.py` shows the class of each, whose module explains it. These are easy to confuse:
 
-- `older_versions` finds the records of old versions, and fetches one for a user, as for `rollback`. `earlier`
-  replicates, unasked, the old versions that have data which the newest one lacks.
 - `offers` invites peers to download a version, and answers their invitations. `pushes` only reports whether
   our new version has reached its first recipients.
 - `audience` says which peers hear of a routine version at once. The others get it later, from `batches`,
   except for `batches.followers`: peers that have subscribed to all our routine records for a while.
-- `clean_ups` decides whether to keep a database's old version because rows were deleted from it since.
-- `survivors` chooses an older version to fall back on when the newest has no living holder.
 - `rules.weights` scores peers, for example to choose those that we gossip with or push a version to.
 
 A version is *routine* (`Record.is_routine`) if only the content of a growing file has changed; see
@@ -64,7 +60,7 @@ _HAS_NO_CHUNKS = 0  # a value of `Have.state`
 
 def on_download_finalised(m: Machines, record: Record, path: str, now: float) -> Out:
     """Handle a downloaded copy that is now verified and visible."""
-    m.backups.downloaded(record, now)
+    m.backups.on_download_complete(record, now)
     out = on_copy_added(m, record, now)
     m.count("artifacts_completed")
     if m.versions.visible(record.key) == record:
@@ -89,7 +85,7 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     Updates the state machines of this peer (`m`), and returns their effects. The version usually becomes the
     *visible* one, the newest of its artifact here. An older one that was fetched comes through here too.
 
-    The order follows from `m.versions.became_visible`, which changes what this node holds:
+    The order follows from `m.versions.on_version_completed`, which changes what this node holds:
 
     1. Before it, read what it would change: whether the version was requested, which one was visible, and
        whether that stays because the new one may lack some of its data.
@@ -99,22 +95,22 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
        of these calls depends on another.
     4. For our own new version, start replication. Repair ignores a version that is not visible yet.
     """
-    is_asked = m.demand.is_asked(record)  # Then a caller on any node may be waiting for this copy.
+    is_asked = m.demand.is_requested(record)  # Then a caller on any node may be waiting for this copy.
     # These three only stop waiting for the version, and could also come later.
-    m.older_versions.arrived(record, now)
-    m.earlier.arrived(record, now)
+    m.older_versions.on_version_completed(record, now)
+    m.older_version_repair.on_version_completed(record, now)
     m.shared_storage.forget(record.key)
-    keeps_previous = m.versions.keeps_visible(record)
+    keeps_previous = m.versions.keeps_visible_as_predecessor(record)
     previous = m.versions.visible(record.key)
     if record.origin != m.name:
-        m.rules.weights.saved(m.placement.sources(record), now)
+        m.rules.weights.on_version_received(m.placement.sources(record), now)
 
     # Hold and announce it. A routine update of a growing file is announced to most peers only later.
-    overwritten = m.versions.became_visible(record, keeps_previous, now)
+    overwritten = m.versions.on_version_completed(record, keeps_previous, now)
     is_update = previous is not None and _is_routine_update(previous, record)
     at_once, soon = _peers_to_notify(m, record, now, may_defer=is_update and not is_asked)
-    out = m.replica_map.held(record, at_once, now, soon)
-    out += m.trash.arrived(record, now)
+    out = m.replica_map.on_copy_added(record, at_once, now, soon)
+    out += m.trash.on_version_completed(record, now)
     out += m.serving.root_completed(record.root, now)
     if overwritten is not None:  # Its author signed two versions with one sequence.
         out += on_copy_dropped(m, overwritten, now)
@@ -128,18 +124,18 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     m.pending_fetches.check(record.key, now)
     m.bucket.kept.check(record, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
-    m.expiry.check(record, now)
+    m.expiry.schedule_sweep_for(record, now)
     newest_here = m.versions.visible(record.key) or record
     if newest_here.life.undoable:
-        m.undo.changed(now)  # The file that this save replaced may now be an undo copy.
+        m.undo.schedule_check(now)  # The file that this save replaced may now be an undo copy.
     if _may_old_version_need_copies(m, record, previous) or keeps_previous:
-        m.earlier.changed(now)
-    m.relaying.held(record, now)
+        m.older_version_repair.schedule_round(now)
+    m.relayed_receipts.on_copy_added(record, now)
 
     if record.origin == m.name and m.versions.visible(record.key) == record:
-        m.unsent_versions.published(record, now)
-        m.drain.published(record.key, now)
-        out += m.repair.published(record, now)
+        m.unsent_versions.on_version_published(record, now)
+        m.drain.on_version_published(record.key, now)
+        out += m.repair.on_new_current_version(record, now)
     return out
 
 
@@ -171,7 +167,7 @@ def _may_old_version_need_copies(m: Machines, arrived: Record, previous: Record 
 
 def update_indexes(m: Machines, key: ArtifactKey, now: float) -> None:
     """Update the indexes that follow an artifact's current version and our copies of it."""
-    m.keep.changed(key, now)
+    m.keep.on_artifact_changed(key, now)
     newest = m.catalog.in_memory(key.hash)
     if newest is not None:
         m.rescanner.on_copies_changed(newest)
@@ -181,7 +177,7 @@ def _peers_to_notify(
     m: Machines, record: Record, now: float, *, may_defer: bool
 ) -> tuple[list[PeerId], set[PeerId] | None]:
     """Return who hears at once of a change of our copy, and who within a second; None stands for all."""
-    at_once = m.shared_storage.concerned(record)
+    at_once = m.shared_storage.peers_to_notify(record)
     if not may_defer:
         return at_once, None
     if record.signer not in m.membership.alive():
@@ -201,12 +197,14 @@ def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: 
     out = m.trash.forget(record)
     if not m.inventory.holds(record):
         return out
-    m.clean_ups.losing(record)
+    m.hidden_deletions.on_copy_damaged(record)
     was_predecessor = m.versions.is_predecessor(record)
-    m.versions.lost(record)
+    m.versions.on_copy_lost(record)
     out += on_copy_dropped(m, record, now)
     if was_predecessor and KINDS[record.kind].has_games and not m.versions.is_ours(record):
-        out += m.earlier.fetch(record, now)  # A reader may have written to it through a second path.
+        out += m.older_version_repair.fetch(
+            record, now
+        )  # A reader may have written to it through a second path.
     if record.origin == m.name:
         out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
     if deleted:
@@ -214,12 +212,12 @@ def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: 
         out += m.flags.evict(record)
     elif record.origin == m.name:
         # An author wants its own version back, whatever its role.
-        m.demand.ask(record.key, record.sequence, "high")
+        m.demand.request(record.key, record.sequence, "high")
     newest = m.catalog.get(record.key)
     if newest is None:
         return out
-    is_current = m.placement.current(newest) == record
-    if is_current and m.wants.wanting(newest):
+    is_current = m.placement.current_version(newest) == record
+    if is_current and m.wants.our_verdict(newest):
         out += m.transfer.want(record, now)
     return out
 
@@ -233,7 +231,7 @@ def remove(m: Machines, removal: RemoveCopy, now: float) -> Out:
     record = removal.record
     if m.guard.obstacle(removal, now):
         # An upload to the bucket may have begun in the same wakeup, after the sweep that chose this copy.
-        m.expiry.check(record, now)
+        m.expiry.schedule_sweep_for(record, now)
         return []
     holder_names = tuple(sorted(m.membership.name_of(holder) for holder in removal.holders))
     was_visible = m.versions.visible(record.key) == record
@@ -263,18 +261,18 @@ def _stop_holding(m: Machines, removal: RemoveCopy, now: float, *, was_visible: 
     """Take a copy out of the inventory, and notify the state machines. The caller disposes of its file."""
     record = removal.record
     if removal.cause is Cause.KEEP:
-        m.growing.evicting(record, now)
-    m.versions.lost(record, let_go=True)
+        m.growing.postpone_if_growing(record, now)
+    m.versions.on_copy_lost(record, let_go=True)
     out: Out = []
     if was_visible:
         m.demand.forget(record.key)
-        m.backups.removed(removal, now)
+        m.backups.on_copy_removed(removal, now)
         may_return = removal.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
         if not may_return and not m.catalog.is_unlisted(record.key):
             out += m.flags.evict(record)  # Without this flag we would download the listed version again.
     if removal.cause is Cause.REDUNDANT:
-        m.rules.predecessor_removed(now)
-    out += m.earlier.removed(removal)
+        m.rules.on_predecessor_removed(now)
+    out += m.older_version_repair.on_copy_removed(removal)
     out += on_copy_dropped(m, record, now)
     return out
 
@@ -294,26 +292,26 @@ def drop_superseded(m: Machines, now: float) -> Out:
 
 def on_copy_dropped(m: Machines, record: Record, now: float) -> Out:
     """Notify the other state machines and peers that we no longer hold this version."""
-    m.eviction.gone(record)
+    m.eviction.on_copy_dropped(record)
     update_indexes(m, record.key, now)
     m.unsent_versions.recount(record.key)
     m.archiving.consider(record, now)
-    m.survivors.copy_dropped(entry_of(record), now)
+    m.lost_versions.on_copy_dropped(entry_of(record), now)
     remaining = m.versions.visible(record.key)
     if remaining is None:
-        m.repair.gone(record.key)
+        m.repair.stop_tracking(record.key)
     is_update = remaining is not None and _is_routine_update(record, remaining)
     at_once, soon = _peers_to_notify(m, record, now, may_defer=is_update)
-    out = m.replica_map.dropped(record, at_once, now, soon)
+    out = m.replica_map.on_copy_dropped(record, at_once, now, soon)
     out += m.serving.root_lost(record.root, now)
-    out += m.keep.gone(record)
+    out += m.keep.on_copy_dropped(record)
     if m.endings.is_set_aside(record.key) and remaining is None:
         out += m.undo.forget(record.key)
         # A model's sidecars, the small files that accompany it, stay as long as the model is here. Now that
         # it is gone, schedule the sweep that removes expired copies.
-        m.expiry.check(record, now)
-    if not m.replica_map.has(entry_of(record)):
-        m.relaying.dropped(record, now)
+        m.expiry.schedule_sweep_for(record, now)
+    if not m.replica_map.is_announced(entry_of(record)):
+        m.relayed_receipts.on_copy_dropped(record, now)
     return out
 
 
@@ -354,7 +352,7 @@ def on_holdings_update(m: Machines, message: Holding, sender: PeerId, source: So
 
 def _may_await_remote_copies(m: Machines) -> bool:
     """Return whether a user's request, a drain or a shared disk may be waiting for other peers' copies."""
-    return bool(m.tasks.running or m.placement.draining or m.shared_storage.shares())
+    return bool(m.tasks.running or m.placement.draining or m.shared_storage.has_storage_group())
 
 
 def on_chunk_availability(
@@ -380,11 +378,11 @@ def on_chunk_availability(
 
 def on_relayed_holdings(m: Machines, message: Relayed, sender: PeerId, source: Source, now: float) -> Out:
     """Handle, or pass on, the holdings of a peer that has no link to their origin."""
-    out, holding = m.relaying.receive(message, sender, now)
+    out, holding = m.relayed_receipts.receive(message, sender, now)
     if holding is None:
         return out
     holder = PeerId(message.sender)
-    added = m.replica_map.note(holding, holder)
+    added = m.replica_map.apply_announcement(holding, holder)
     return out + _on_remote_copies_changed(m, holder, added, now)
 
 
@@ -406,7 +404,7 @@ def _on_remote_copies_changed(m: Machines, holder: PeerId, added: list[bytes], n
             if held.origin != m.name:
                 continue
             if held.key.hash == key_hash_of(entry) and held.sequence == sequence:
-                m.rules.weights.given(holder, now)
+                m.rules.weights.on_member_pulled(holder, now)
                 out.append(Tell(CopyConfirmed(held.key.text, sequence, holder_name)))
 
     # Complete the offers, pushes and syncs that waited for these copies.
@@ -414,53 +412,53 @@ def _on_remote_copies_changed(m: Machines, holder: PeerId, added: list[bytes], n
         key_hash = key_hash_of(entry)
         sequence, _root = version_of(entry)
         out += m.offers.answered(holder, entry)
-        out += m.pushes.confirmed(key_hash, sequence, holder_name, now)
+        out += m.pushes.on_copy_confirmed(key_hash, sequence, holder_name, now)
         out += m.requests.held(holder, key_hash, sequence, now)
 
     for entry in added:
         newest = m.catalog.in_memory(key_hash_of(entry))
         if newest is not None:
             out += _on_remote_copy_added(m, newest, holder, now)
-    out += m.shared_storage.copied(holder, added, now)
+    out += m.shared_storage.on_copies_announced(holder, added, now)
     return out
 
 
 def _on_remote_copy_dropped(m: Machines, entry: bytes, now: float) -> None:
     """Notify the state machines that count copies that a version has lost one."""
-    m.survivors.copy_dropped(entry, now)
+    m.lost_versions.on_copy_dropped(entry, now)
     newest = m.catalog.in_memory(key_hash_of(entry))
     if newest is not None:
-        m.backups.holders_changed(newest, now)
-        m.repair.holders_changed(newest.key)
+        m.backups.on_holders_changed(newest, now)
+        m.repair.on_holders_changed(newest.key)
         m.rescanner.on_copies_changed(newest)
 
 
 def _on_remote_copy_added(m: Machines, newest: Record, holder: PeerId, now: float) -> Out:
     """Notify the state machines that count copies that `holder` has some version of this artifact."""
     key = newest.key
-    out = m.survivors.copy_found(key, now)
+    out = m.lost_versions.on_copy_found(key, now)
     m.rescanner.on_copies_changed(newest)
-    m.eviction.holders_changed(key)
+    m.eviction.on_holders_changed(key)
     # We are a spot instance that would hold a growing file only as a backup, and a non-ephemeral node
     # has it now. Cancel our download, unless it was requested or we want it for another reason.
     if m.placement.is_spared(m.me, newest):
-        is_still_wanted = m.demand.is_asked(newest) or bool(m.wants.wanting(newest))
+        is_still_wanted = m.demand.is_requested(newest) or bool(m.wants.our_verdict(newest))
         if not is_still_wanted:
             out += m.transfer.unwant(key, now)
     out += m.transfer.copy_confirmed(key, holder, now)
     m.unsent_versions.recount(key)
-    m.drain.changed(key.hash, now)
+    m.drain.schedule_recount(key.hash, now)
     if m.versions.visible(key) or m.transfer.wanted(key):
-        m.backups.holders_changed(newest, now)
-    out += m.repair.copied(key, now)
+        m.backups.on_holders_changed(newest, now)
+    out += m.repair.on_copy_confirmed(key, now)
     m.retention_rules.changed(newest, now)
     return out
 
 
 def on_artifact_rescanned(m: Machines, notice: Rescanned, now: float) -> Out:
     """Have the other copies of an artifact counted again."""
-    m.repair.holders_changed(notice.record.key)
-    m.eviction.holders_changed(notice.record.key)
+    m.repair.on_holders_changed(notice.record.key)
+    m.eviction.on_holders_changed(notice.record.key)
     return []
 
 
@@ -477,10 +475,12 @@ def on_older_version_offered(
     refusal = m.fetching.refusal(m.me, newest)
     if not refusal and not m.demand.has_room_for(record):
         refusal = "disk"
-    is_only_for_collector = not offer.needed and m.rules.settings.collects and m.earlier.wants(record)
+    is_only_for_collector = (
+        not offer.needed and m.rules.settings.collects and m.older_version_repair.wants(record)
+    )
     if not refusal and is_only_for_collector:
-        refusal = m.clean_ups.consider_offer(record, newest)
-    out, is_taken = m.earlier.offered(record, offer.needed, sender, refusal)
+        refusal = m.hidden_deletions.consider_offer(record, newest)
+    out, is_taken = m.older_version_repair.on_offer_received(record, offer.needed, sender, refusal)
     if is_taken:
         out += m.admission.offer((offer.record,), sender).effects
     return out
@@ -491,8 +491,8 @@ def on_offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, sourc
     out: Out = []
     for entry in entries_of(message.entries):
         out += m.offers.answered(sender, entry)
-        m.earlier.answered(entry, sender, message.code, now)
-        out += m.drain.offer_answered(entry, sender, message.code, now)
+        m.older_version_repair.on_offer_answered(entry, sender, message.code, now)
+        out += m.drain.on_offer_answered(entry, sender, message.code, now)
     out += m.requests.answered(sender, message.entries, message.code, now)
     is_accepted = message.code in ("", "present")
     if not is_accepted:
@@ -509,13 +509,13 @@ def _on_offer_refused(m: Machines, entry: bytes, peer: PeerId, code: str, now: f
     sequence, _root = version_of(entry)
     if sequence != newest.sequence:
         return []
-    m.repair.refused(newest.key, peer)
+    m.repair.on_offer_declined(newest.key, peer)
     if code == "disk":
-        m.offering.had_no_room(newest.key, peer)
+        m.offering.on_offer_declined_for_size(newest.key, peer)
     if code.startswith(("failed:", "not_wanted")):
         return []
     out: Out = []
-    for effect in m.spreading.refusal_heard(peer, newest.kind, code):
+    for effect in m.spreading.on_refusal(peer, newest.kind, code):
         if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
             out += m.event_throttle.tell(f"{peer.hex()} {newest.kind}", effect.event, now)
     return out
@@ -527,7 +527,7 @@ def on_pledge_answered(m: Machines, message: Pledged, sender: PeerId, source: So
     We request pledges before we shut down (`drain`) and before we remove our own copy (`eviction`). The
     answer does not say which of the two has sent the request, so both get it.
     """
-    m.drain.pledged(message, sender, now)
+    m.drain.on_pledge_answered(message, sender, now)
     return m.eviction.receive(message, sender, now)
 
 

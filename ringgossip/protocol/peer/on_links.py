@@ -14,7 +14,7 @@ _TOO_OLD = "its release is too old"
 _MIN_PROTOCOL_VERSION = 1
 
 
-def opened(
+def on_link_opened(
     m: Machines,
     link: LinkId,
     peer: PeerId,
@@ -62,12 +62,12 @@ def _admit(
     out.append(Send(peer, hello, LINK))
     out += m.membership.link_opened(peer, address, now)
     out += m.serving.link_opened(peer, now)
-    out += m.replica_map.link_opened(peer, now)
-    m.relaying.link_opened(peer)
-    m.survivors.member_changed(peer, now)
+    out += m.replica_map.on_link_opened(peer, now)
+    m.relayed_receipts.on_link_opened(peer)
+    m.lost_versions.on_member_changed(peer, now)
     out += m.transfer.link_opened(peer, now)
     out += m.anti_entropy.link_opened(peer, now)
-    m.shared_storage.expedite(now)
+    m.shared_storage.scan_soon(now)
     out += m.unsent.link_opened(peer)
     out += m.offers.link_opened(peer)
     out += m.bucket.link_opened(peer, now)
@@ -121,7 +121,7 @@ def on_hello(m: Machines, hello: Hello, sender: PeerId, source: Source, now: flo
         out += m.membership.refused_heard(sender, now)
         return out
     out += m.clock.greeted(sender, now)
-    out += m.awaiting.greeted(sender, now)
+    out += m.absent_holders.on_peer_greeted(sender, now)
     out += m.extensions.greeted(sender, m.clock.wall(now))
     out += m.anti_entropy.greeted(sender)
     out += m.key_rotation.greeted(sender)
@@ -169,4 +169,4 @@ def on_wall_clock(m: Machines, message: WallClock, sender: PeerId, source: Sourc
     if certificate is None or certificate.grant is not None:
         return []
     m.clock.heard(sender, message, now)
-    return m.expiry.clock_changed(now)
+    return m.expiry.on_clock_changed(now)

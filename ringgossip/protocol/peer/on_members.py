@@ -25,15 +25,15 @@ def on_member_up(m: Machines, notice: MemberUp, now: float) -> Out:
     """Handle a member that joined, recovered or restarted."""
     m.dialing.member_up(notice.peer, now)
     m.overlay.member_up(notice.peer, notice.boot, now)
-    m.earlier.member_up(notice.peer, now)
-    m.rules.member_up(notice.peer, now)
-    was_awaited = m.awaiting.member_up(notice.peer)
-    m.eviction.member_up(notice.peer, now)
-    m.backups.member_up(notice.peer, now, was_awaited=was_awaited)
+    m.older_version_repair.on_member_up(notice.peer, now)
+    m.rules.on_member_up(notice.peer, now)
+    was_awaited = m.absent_holders.on_member_up(notice.peer)
+    m.eviction.on_member_up(notice.peer, now)
+    m.backups.on_member_up(notice.peer, now, was_awaited=was_awaited)
     m.transfer.backlog.member_up(notice.peer, now)
     m.remembered.members_changed(now)
-    m.survivors.member_changed(notice.peer, now)
-    m.departed.member_up(notice.peer)
+    m.lost_versions.on_member_changed(notice.peer, now)
+    m.departed_holders.on_member_up(notice.peer)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.fetches.member_up(now)
     m.announcing.check_now(now)
@@ -47,23 +47,23 @@ def on_member_down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.anti_entropy.member_down(notice.peer)
     m.dialing.forget(notice.peer)
     m.breakers.forget(notice.peer)
-    m.rules.member_down(notice.peer, notice.left, now)
-    m.survivors.member_down(notice.peer, now)
-    m.departed.member_down(notice.peer, now)
+    m.rules.on_member_down(notice.peer, notice.left, now)
+    m.lost_versions.on_member_down(notice.peer, now)
+    m.departed_holders.on_member_down(notice.peer, now)
     m.remembered.members_changed(now)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.discovery.member_down(now)
     m.announcing.check_now(now)
     out = m.replica_map.send_all_deferred()
     out += m.batches.member_down(notice.peer)
-    out += m.awaiting.member_down(notice.peer, now)
+    out += m.absent_holders.on_member_down(notice.peer, now)
     out += check_bucket_access(m, notice.peer, now)
     return out
 
 
 def on_metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
     """Re-evaluate what depends on a member's metadata."""
-    m.rules.members_changed(now, notice.peer)
+    m.rules.on_members_changed(now, notice.peer)
     m.overlay.metadata_changed()
     m.serving.limits_changed(notice.peer, now)
     m.announcing.check_now(now)
@@ -80,7 +80,7 @@ def check_bucket_access(m: Machines, peer: PeerId, now: float) -> Out:
     out = m.bucket.member_changed(peer, now)
     if out is None:
         return []  # Its access is unchanged.
-    m.survivors.check_all(now)
+    m.lost_versions.schedule_full_scan(now)
     return out
 
 
@@ -88,7 +88,7 @@ def advertise_if_changed(m: Machines, old_metadata: MemberFacts, now: float) -> 
     """If our node metadata has changed, re-evaluate the policy and advertise the new metadata."""
     if m.rules.facts() == old_metadata:
         return []
-    m.rules.members_changed(now)
+    m.rules.on_members_changed(now)
     m.keep.tick(now)
     m.overlay.metadata_changed()
     return m.membership.change_facts(m.rules.facts(), now)
@@ -140,11 +140,13 @@ def on_link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) 
     out: Out = []
     out += m.membership.link_broken(peer, now)
     out += m.serving.link_broken(peer, now)
-    m.replica_map.link_broken(peer)
-    m.relaying.link_broken(peer)
+    m.replica_map.on_link_broken(peer)
+    m.relayed_receipts.on_link_broken(peer)
     m.batches.link_broken(peer)
     m.announcing.check_now(now)
-    m.survivors.member_changed(peer, now)  # A link that was silently dead made its artifacts look lost.
+    m.lost_versions.on_member_changed(
+        peer, now
+    )  # A link that was silently dead made its artifacts look lost.
     out += m.transfer.link_broken(peer, now, replaced)
     out += m.anti_entropy.link_broken(peer, now)
     return out
@@ -185,7 +187,7 @@ def on_forwarded_signal(m: Machines, message: SignalTold, sender: PeerId, source
     return on_signal(m, event, now)
 
 
-def misbehaved(m: Machines, sender: PeerId, reason: str, now: float) -> Out:
+def on_protocol_violation(m: Machines, sender: PeerId, reason: str, now: float) -> Out:
     """Count a member's protocol violation, and emit a rate-limited event."""
     m.count("protocol_errors")
     name = m.membership.name_of(sender)

@@ -124,7 +124,7 @@ def _on_records_offered(m: Machines, offered: Offered, sender: PeerId, now: floa
         m.count("records_of_unknown_kinds", offered.skipped)
     out: Out = list(offered.effects)
     if offered.problem is not None:
-        out += on_members.misbehaved(m, sender, offered.problem, now)
+        out += on_members.on_protocol_violation(m, sender, offered.problem, now)
     return out
 
 
@@ -134,22 +134,22 @@ def on_records_verified(m: Machines, batch: int, reasons: tuple[str | None, ...]
     out = result.effects
     for record, sender, before in result.records:
         if before is not None and _is_overtaken(m, before, record):
-            out += m.flags.overtake(before.key, before.root)
+            out += m.flags.mark_overtaken(before.key, before.root)
         if m.versions.is_ours(record):
             # We know all that this index wrote, so this record is from a lost disk, or from after a backup.
             out += m.flags.detach(record.key, record.sequence)
         out.append(Persist(record, is_received=True))
         out += on_record_admitted(m, record, before, sender, now)
     for record in result.older:
-        out += m.older_versions.verified(record)
-        out += m.earlier.verified(record, now)
+        out += m.older_versions.on_record_verified(record)
+        out += m.older_version_repair.on_signature_verified(record, now)
     # After a restore from a backup, we may have reused or passed the sequence of a record that we had lost.
     passed = [record for record in result.older if m.authorship.has_passed(record)]
     for record in (*result.tied, *passed):
         if record.origin == m.name:
-            out += m.authorship.tied(record, now)
+            out += m.authorship.on_sequence_conflict(record, now)
     for sender, reason in result.refused:
-        out += on_members.misbehaved(m, sender, reason, now)
+        out += on_members.on_protocol_violation(m, sender, reason, now)
     return out
 
 
@@ -164,10 +164,10 @@ def on_record_admitted(
 ) -> Out:
     """Handle a record that entered the catalog. It replaced `before`, and came from `sender`."""
     was_listed = before is not None and not m.catalog.unlisted(before)
-    out = m.expiry.admitted(record, now)
+    out = m.expiry.on_record_admitted(record, now)
     out += m.series.admitted(record)
     m.retention_rules.changed(record, now)
-    m.awaiting.admitted(record, before, now)
+    m.absent_holders.on_record_admitted(record, before, now)
     m.bucket.uploads.changed(record, now)
     m.bucket.kept.check(record, now)
     if before is not None:
@@ -175,7 +175,7 @@ def on_record_admitted(
     is_listed = not m.catalog.unlisted(record)
     out += _report_admission(m, record, was_listed, now)
     if is_listed and record.origin != m.name:
-        m.keep.admitted(record, now)
+        m.keep.on_record_admitted(record, now)
 
     # Spread every record, whether or not it is listed.
     m.count("records_admitted")
@@ -184,28 +184,28 @@ def on_record_admitted(
 
     if record.origin == m.name:
         if sender is not None:
-            out += m.authorship.met(record, before, now)
+            out += m.authorship.on_own_record_received(record, before, now)
     elif not KINDS[record.kind].live:
         out += m.authorship.rival_admitted(record, before, now)
 
     if is_listed:
-        out += m.trash.superseded(record, before)
+        out += m.trash.on_record_superseded(record, before)
         out += _on_version_listed(m, record, before, sender, now)
     else:
         out += m.requests.entered(record, now)
-        out += ended(m, record, now)
+        out += on_artifact_ended(m, record, now)
     return out
 
 
 def _on_record_replaced(m: Machines, record: Record, before: Record, now: float) -> Out:
     """Update what we keep about an artifact's previous record, and about our copy of it."""
-    m.older_records.replaced(before, record)
+    m.older_records.on_record_replaced(before, record)
     out = m.undo.forget(record.key)
     if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
         out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
     held = m.versions.visible(record.key)
     if held is not None and m.placement.is_irreplaceable(held):
-        m.earlier.changed(now)
+        m.older_version_repair.schedule_round(now)
     return out
 
 
@@ -264,16 +264,16 @@ def _on_version_listed(
     """Handle a new listed version: download it if we want it, and resume what waited for its record."""
     if sender == record.signer:
         _note_copy_of_author(m, record, before)
-    m.survivors.admitted(record, now)
+    m.lost_versions.on_record_admitted(record, now)
     on_copies.update_indexes(m, record.key, now)
-    out = m.ranking.changed(record, now)
+    out = m.ranking.on_artifact_changed(record, now)
     out += _report_conflict(m, record)
     out += _report_author_change(m, record, before)
     if m.wants.wants_now(record, now):
         out += m.transfer.want(record, now)
     out += m.offers.entered(record, now)
     out += m.requests.entered(record, now)
-    out += m.shared_storage.entered(record, now)
+    out += m.shared_storage.on_record_admitted(record, now)
     return out
 
 
@@ -287,7 +287,7 @@ def _note_copy_of_author(m: Machines, record: Record, before: Record | None) -> 
     if before is not None and not m.dialing.linked(record.signer):
         # Without a link the author will not announce that it dropped the previous version, so assume it.
         dropped = entry_of(before)
-    m.replica_map.note(Holding(entry_of(record), dropped), record.signer)
+    m.replica_map.apply_announcement(Holding(entry_of(record), dropped), record.signer)
 
 
 def _report_conflict(m: Machines, record: Record) -> Out:
@@ -327,14 +327,14 @@ def on_want_changed(m: Machines, change: WantChanged, now: float) -> Out:
     record = change.record
     if m.catalog.get(record.key) != record:
         return []
-    if m.stragglers.is_finishing(record.key) and not change.wanted:
+    if m.expired_downloads.is_finishing(record.key) and not change.wanted:
         return []
     if change.wanted:
         return m.transfer.want(record, now)
     downloading = m.transfer.wanted(record.key)
     is_disk_full = change.code == "disk"
     if m.versions.visible(record.key):
-        m.backups.holders_changed(record, now)
+        m.backups.on_holders_changed(record, now)
     elif downloading and m.backups.is_needless(record):
         return _abandon_download(m, record.key, downloading.root, now)
     if downloading and not is_disk_full and m.rules.is_outranked_for(m.me, record):
@@ -355,12 +355,12 @@ def on_rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
     """Fetch a version that is no longer outranked, or treat one that now is as a backup copy."""
     record = change.record
     out: Out = []
-    m.keep.changed(record.key, now)
+    m.keep.on_artifact_changed(record.key, now)
     if m.rules.is_outranked_for(m.me, record):
         # A program that calls `wait` after every save has requested each trainer's version in its turn.
         out += m.flags.forget_request(record.key)
-        m.backups.holders_changed(record, now)
-        m.undo.changed(now)
+        m.backups.on_holders_changed(record, now)
+        m.undo.schedule_check(now)
     if not m.ranking.is_outranked(record):
         m.backups.end_cooldown(record.key)
     elif m.rules.census_of(record).releasing:
@@ -368,7 +368,7 @@ def on_rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
     if m.wants.wants_now(record, now):
         out.append(WantChanged(record, wanted=True))
         return out
-    verdict = m.wants.wanting(record)
+    verdict = m.wants.our_verdict(record)
     if isinstance(verdict, No):
         out.append(WantChanged(record, wanted=False, code=verdict.code))
     return out
@@ -380,7 +380,7 @@ def on_survivor_changed(m: Machines, change: SurvivorChanged, now: float) -> Out
     return []
 
 
-def ended(m: Machines, record: Record, now: float) -> Out:
+def on_artifact_ended(m: Machines, record: Record, now: float) -> Out:
     """Handle an artifact that is no longer listed: cancel its requests, repairs and downloads.
 
     Unless it expired, its files stay and are still served; only this node's own `keep` removes them.
@@ -388,18 +388,18 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     key = record.key
     m.outline.update(_newest_in_memory(m, record))
     m.membership.catalog_changed()
-    m.expiry.check(record, now)
+    m.expiry.schedule_sweep_for(record, now)
     m.archiving.consider(record, now)
     m.shared_storage.forget(key)
     m.demand.forget(key)
     on_copies.update_indexes(m, key, now)
-    m.repair.gone(key)
-    m.survivors.ended(key)
+    m.repair.stop_tracking(key)
+    m.lost_versions.on_artifact_ended(key)
     out = m.flags.forget(key)
-    out += m.trash.superseded(_newest_in_memory(m, record), None)
-    out += m.stragglers.ended(key, now)
-    out += m.earlier.ended(key)
-    out += m.ranking.changed(record, now)
+    out += m.trash.on_record_superseded(_newest_in_memory(m, record), None)
+    out += m.expired_downloads.on_artifact_ended(key, now)
+    out += m.older_version_repair.on_artifact_ended(key)
+    out += m.ranking.on_artifact_changed(record, now)
     out += m.requests.ended(key.hash, m.catalog.unlisted(record).value, now)
     return out
 
@@ -412,7 +412,7 @@ def _newest_in_memory(m: Machines, record: Record) -> Record:
 def on_record_expired(m: Machines, notice: Expired, now: float) -> Out:
     """Handle a record whose lifetime has just ended."""
     record = notice.record
-    return [Tell(_expiry_event(m, record)), *ended(m, record, now)]
+    return [Tell(_expiry_event(m, record)), *on_artifact_ended(m, record, now)]
 
 
 def on_records_archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:
@@ -426,7 +426,7 @@ def on_records_archived(m: Machines, records: Sequence[Record] | None, now: floa
             m.authorship.archived(key)
             m.retention_rules.archived(key)
             m.series.archived(key)
-            m.keep.archived(key)
+            m.keep.on_record_archived(key)
 
 
 # --- our own records ------------------------------------------------------------------------------
@@ -492,7 +492,7 @@ def _push(m: Machines, record: Record, now: float) -> Out:
         out += _announce(m, record, targets)
     out += refusals
     names = [m.membership.name_of(peer) for peer in targets]
-    return out + m.pushes.began(record, m.rules.plan(record.kind).name, names, now)
+    return out + m.pushes.on_push_started(record, m.rules.plan(record.kind).name, names, now)
 
 
 def _announce(m: Machines, record: Record, targets: Iterable[PeerId]) -> Out:
@@ -543,9 +543,9 @@ def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) ->
     if pinned and key.origin != m.name:  # An author has deleted or offloaded its file on purpose.
         out += m.flags.forget_eviction(key)
         m.rules.reconsider(record, now)
-    m.expiry.check(record, now)
-    m.keep.changed(key, now)
-    m.eviction.rules_changed(now)
+    m.expiry.schedule_sweep_for(record, now)
+    m.keep.on_artifact_changed(key, now)
+    m.eviction.on_pin_changed(now)
     if key.origin == m.name:
         out += m.authorship.pin(ticket, record, pinned, now)
     else:

@@ -86,7 +86,7 @@ class Queries(MemberQueries):
         self.revocation = m.catalog.revocation  # the order or newer certificate that ends a certificate
         self.retired = m.catalog.retired
         self.retired_certificates = m.catalog.retired_certificates
-        self.recent_members = m.survivors.recent_members
+        self.recent_members = m.lost_versions.recent_members
         self.extended = m.extensions.extended
         self.extension_of = m.extensions.extension_of
         self.extension_orders = m.extensions.orders
@@ -131,24 +131,24 @@ class Queries(MemberQueries):
         self.left_out = m.choice.left_out
         self.is_living = m.choice.is_living
         self.is_from_present_run = m.choice.is_from_present_run
-        self.in_bucket = m.placement.in_bucket
+        self.in_bucket = m.placement.bucket_evidence
 
         # Our own copies.
         self.holds = m.inventory.holds
         self.inventory_versions = m.inventory.versions
-        self.held = m.versions.held
-        self.available = m.inventory.available
+        self.held = m.versions.claimed_versions
+        self.available = m.inventory.available_chunks
         self.visible = m.versions.visible
         self.all_visible = m.versions.all_visible
-        self.kept = m.versions.kept
+        self.kept = m.versions.kept_older_versions
         self.predecessors = m.versions.predecessors
-        self.is_covered = m.earlier.is_covered
+        self.is_covered = m.older_version_repair.has_data_of
         self.is_ours = m.versions.is_ours
         self.undo_copies = m.undo.copies
         self.has_other_trainer = m.undo.has_other_trainer
         self.trash_records = m.trash.records
         self.trash_budget = m.trash.budget
-        self.kept_predecessors = m.predecessors.kept
+        self.kept_predecessors = m.predecessors.kept_with_reasons
         self.extraction_candidates = m.extraction.candidates
         self.has_share = m.eviction.has_share
         self.is_pinned = m.flags.is_pinned
@@ -161,18 +161,20 @@ class Queries(MemberQueries):
 
         # Copies in the cluster.
         self.has_kept_versions = m.replica_map.has_kept_versions
-        self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
+        self.confirmed_holders = (
+            m.replica_map.holders_of_this_or_later
+        )  # holders of this version or a later one
         self.is_backup_copy = m.demand.is_backup_copy
         self.is_safe = m.placement.is_safe
         self.other_holders = m.guard.other_holders
-        self.is_confirmed = m.drain.is_confirmed
-        self.lost = m.survivors.lost
-        self.unsent_artifacts = m.unsent_versions.artifacts
+        self.is_confirmed = m.drain.is_original_confirmed
+        self.lost = m.lost_versions.lost_count
+        self.unsent_artifacts = m.unsent_versions.unsent_since
         self.has_receiver = m.unsent_versions.has_receiver
         self.expects_receiver = m.unsent_versions.expects_receiver
-        self.missing_copies = m.repair.missing_copies
+        self.missing_copies = m.repair.shortage_ages
         self.longest_shortage = m.repair.longest_shortage
-        self.count_short = m.repair.count_short
+        self.count_short = m.repair.count_under_replicated
         self.artifact_view = views.artifact_view
         self.artifacts = views.artifacts
         self.receipt = views.receipt
@@ -190,11 +192,11 @@ class Queries(MemberQueries):
         self.first_read_warning = m.bucket.first_read_warning
 
         # Policy.
-        self.wanting = m.wants.wanting
-        self.awaits = m.wants.awaits
-        self.wanting_of = m.wants.wanting_of
+        self.wanting = m.wants.our_verdict
+        self.awaits = m.wants.wants_now_or_later
+        self.wanting_of = m.wants.verdict_for
         self.reader_of = m.rules.reader_of
-        self.full_quotas = m.quotas.full
+        self.full_quotas = m.quotas.full_accounts
         self.plan = m.rules.plan
         self.facts = m.rules.facts
         self.explain = explainer.explain
@@ -300,7 +302,7 @@ class Queries(MemberQueries):
 
     def pins(self) -> list[ArtifactKey]:
         """Return the artifacts that are pinned on this node."""
-        return [key for key, _ in self._m.flags.table(PINNED)]
+        return [key for key, _ in self._m.flags.entries_of(PINNED)]
 
     def winning_version_at(self, slot: Slot) -> Record | None:
         """Return the version that counts for a name, which `wait` aims at."""
@@ -314,8 +316,8 @@ class Queries(MemberQueries):
             for peer in m.guard.other_holders(record)
             if m.dialing.linked(peer) and not m.membership.suspected(peer)
         )
-        holders = m.placement.staying(reachable)
-        return are_enough(Purpose.STOP, m.placement.with_bucket(record, holders))
+        holders = m.placement.staying_members(reachable)
+        return are_enough(Purpose.STOP, m.placement.copies_with_bucket(record, holders))
 
     def holders_of_all(self, records: Iterable[Record]) -> list[str]:
         """Return the other nodes, and the bucket, that each have all these versions or later ones."""
@@ -346,11 +348,11 @@ class Queries(MemberQueries):
 
     def is_held_elsewhere(self, record: Record) -> bool:
         """Return whether a staying member or the bucket is known to have this version's data."""
-        return bool(self._m.guard.other_holders(record) or self._m.placement.in_bucket(record))
+        return bool(self._m.guard.other_holders(record) or self._m.placement.bucket_evidence(record))
 
     def is_lost(self, record: Record) -> bool:
         """Return whether no living member has a version, and the bucket, even a failing one, lists none."""
-        return self.winning_version([record]) is None and not self._m.placement.in_bucket(record)
+        return self.winning_version([record]) is None and not self._m.placement.bucket_evidence(record)
 
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
@@ -366,9 +368,9 @@ class Queries(MemberQueries):
         held_by_others: set[bytes] = set()
         for entry, holders in m.replica_map.versions_of(key.hash).items():
             sequence, _root = version_of(entry)
-            if sequence in earlier_sequences and m.placement.living(holders):
+            if sequence in earlier_sequences and m.placement.live_peers(holders):
                 held_by_others.add(entry)
-        held_here = [entry_of(record) for record in m.versions.held(key)]
+        held_here = [entry_of(record) for record in m.versions.claimed_versions(key)]
         return held_by_others.difference(held_here)
 
     def is_of_earlier_folder(self, record: Record) -> bool:
@@ -397,15 +399,15 @@ class Queries(MemberQueries):
             *m.quotas.problems(),
             *m.token_admission.problems(self._tokens_in_use),
             *m.repair.problems(now),
-            *m.awaiting.problems(now),
+            *m.absent_holders.problems(now),
             *m.drain.problems(now),
             *m.eviction.problems(),
             *m.eviction.notes(now),
             *m.growing.notes(),
             *m.backups.problems(),
             *m.extraction.problems(),
-            *m.clean_ups.problems(),
-            *m.needs.problems(),
+            *m.hidden_deletions.problems(),
+            *m.delivery_needs.problems(),
             *m.retention_rules.problems(now),
             *m.expiry.problems(now),
             *m.authorship.problems(),
@@ -424,18 +426,18 @@ class Queries(MemberQueries):
     def shortage(self, now: float) -> Shortage:
         """Return a summary of `below_copies`, which is cheap even if every artifact lacks a copy."""
         of_newest = self._m.repair.shortage(now)
-        older_versions = self._m.earlier.below()
+        older_versions = self._m.older_version_repair.under_replicated()
         ages = [of_newest.oldest, *(short.age for short in older_versions)]
         worst = [*of_newest.worst, *older_versions]
         return Shortage(of_newest.artifacts + len(older_versions), max(ages), worst[:MAX_WORST])
 
     def below_copies(self, now: float) -> list[Short]:
         """Return the under-replicated versions that this peer repairs, the most endangered first."""
-        return [*self._m.repair.below(now), *self._m.earlier.below()]
+        return [*self._m.repair.under_replicated(now), *self._m.older_version_repair.under_replicated()]
 
     def missing(self) -> int:
         """Return how many wanted versions are not complete here."""
-        return self._m.transfer.progress.missing() + self._m.earlier.waiting()
+        return self._m.transfer.progress.missing() + self._m.older_version_repair.queued_count()
 
     def pending_offers(self) -> int:
         """Return how many offers wait for nodes that are offline."""

@@ -8,7 +8,7 @@ The receiver checks before it reserves space, and the sender before it pushes. A
 side as a reason code. Permanent reasons are checked before temporary ones, so that `explain` names what the
 operator would have to change.
 
-An eligible peer does not necessarily want the data: see `wanting`.
+An eligible peer does not necessarily want the data: see `census.py`.
 """
 
 from collections.abc import Iterable, Mapping
@@ -150,7 +150,7 @@ def disk_blocks(kind: str, disk: DiskUse, stopped: bool, rules: DiskRules) -> bo
     return stopped and not KINDS[kind].essential
 
 
-def taken(peer: Candidate) -> tuple[str, ...] | None:
+def receivable_kinds(peer: Candidate) -> tuple[str, ...] | None:
     """Return the kinds that a peer's settings allow it to receive, or None if unspecified.
 
     For a coordinator without `receive:`, the kinds of its `want:` and of its filters serve as that list.
@@ -174,7 +174,7 @@ def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -
         if code is None:
             return YES
         return No(code, f"{peer.name}: {CODES.get(code, 'it refuses this kind of data')}")
-    allowed_kinds = taken(peer)
+    allowed_kinds = receivable_kinds(peer)
     is_named = allowed_kinds is not None and kind in allowed_kinds
     if peer.role == "coordinator" and not is_named:
         return No("coordinator", f"{peer.name} is a coordinator and its `receive:` does not name {kind}")

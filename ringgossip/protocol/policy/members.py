@@ -56,7 +56,7 @@ class Members:
         self._facts = facts
         self._candidates: dict[PeerId, tuple[Member, Candidate]] = {}  # cache of recent lookups
 
-    def changed(self) -> None:
+    def clear_cache(self) -> None:
         """Forget the cached descriptions, because settings, certificates or metadata have changed."""
         self._candidates.clear()
 
@@ -157,7 +157,7 @@ class Members:
         reader = self.reader(peer)
         return reader is None or reader.may_use_deltas(record.kind, record.origin)
 
-    def limit_of(self, peer: PeerId) -> Limit:
+    def bandwidth_limit_of(self, peer: PeerId) -> Limit:
         """Return the bandwidth limit for a peer, which applies in each direction."""
         member = self._member(peer)
         if member is None:
@@ -169,8 +169,8 @@ class Members:
         return peer_limit(name, provider, self._settings().bandwidth)
 
     def rate_limit_of(self, peer: PeerId) -> float | None:
-        """Return the bytes per second of `limit_of`; None if there is no limit."""
-        return self.limit_of(peer).rate
+        """Return the bytes per second of `bandwidth_limit_of`; None if there is no limit."""
+        return self.bandwidth_limit_of(peer).rate
 
     def compresses(self, peer: PeerId) -> bool:
         """Return whether both this node and the member support compressed chunks."""

@@ -58,7 +58,7 @@ class PersistedFlags:
             if flag in self._tables:
                 self._tables[flag][key] = sequence
 
-    def table(self, flag: str) -> list[tuple[ArtifactKey, int]]:
+    def entries_of(self, flag: str) -> list[tuple[ArtifactKey, int]]:
         """Return every artifact that has this flag, with its number."""
         return list(self._tables[flag].items())
 
@@ -86,7 +86,7 @@ class PersistedFlags:
             return self._forget(DETACHED, key)
         return self._put(DETACHED, key, sequence)
 
-    def overtake(self, key: ArtifactKey, root: bytes) -> list[Effect | Notice]:
+    def mark_overtaken(self, key: ArtifactKey, root: bytes) -> list[Effect | Notice]:
         """Record that this node has published a later version than the file with `root` on this disk."""
         if self.is_overtaken(key):
             return []
@@ -140,7 +140,7 @@ class PersistedFlags:
         """Record a request for a version that is not published yet; an empty origin matches any."""
         return self._put(EXPECTED, key, sequence)
 
-    def met(self, record: Record) -> tuple[bool, list[Effect | Notice]]:
+    def take_expectations(self, record: Record) -> tuple[bool, list[Effect | Notice]]:
         """Clear the expectations that `record` satisfies; return whether there were any, and effects."""
         expected = self._tables[EXPECTED]
         if not expected:
@@ -153,7 +153,7 @@ class PersistedFlags:
         was_expected = bool(out)
         return was_expected, out
 
-    def asked(self) -> list[tuple[ArtifactKey, int, str]]:
+    def requests(self) -> list[tuple[ArtifactKey, int, str]]:
         """Return the requests as (artifact, sequence, priority)."""
         return [(key, sequence, self._priority_of(key)) for key, sequence in self._tables[ASKED].items()]
 

@@ -126,7 +126,7 @@ class Quotas:
             else:
                 self._used.pop(account, None)
 
-    def held(self, record: Record, is_held: bool) -> None:
+    def on_holding_changed(self, record: Record, is_held: bool) -> None:
         """Charge a version that is now complete here, or refund one that no longer is."""
         if not is_held:
             self._charge(record, -charge_of(record))
@@ -134,7 +134,9 @@ class Quotas:
         self._charge(record, charge_of(record))
         download = self._downloads.get(record.key)
         if download is not None and download.record.sequence <= record.sequence:
-            self.discard(record.key)  # The store deletes the partial files of earlier versions itself.
+            self.refund_download(
+                record.key
+            )  # The store deletes the partial files of earlier versions itself.
 
     def _growth(self, record: Record) -> int:
         """Return the bytes that a version adds: its charge, less that of the versions that it replaces."""
@@ -163,13 +165,13 @@ class Quotas:
                 return account, limit
         return None
 
-    def room(self, record: Record) -> list[tuple[Account, int]]:
+    def room_by_account(self, record: Record) -> list[tuple[Account, int]]:
         """Return the accounts that limit a version, each with the bytes that it has left."""
         return [
             (account, max(0, limit - self._used.get(account, 0))) for account, limit in self._limits(record)
         ]
 
-    def is_short(self, record: Record) -> bool:
+    def lacks_room(self, record: Record) -> bool:
         """Return whether an account of this held version is over its limit, or has no room for another."""
         for account, limit in self._limits(record):
             if account in self._waiting:
@@ -197,9 +199,9 @@ class Quotas:
 
     # --- downloads --------------------------------------------------------------------------------
 
-    def begin(self, record: Record) -> list[bytes]:
+    def charge_download(self, record: Record) -> list[bytes]:
         """Charge a download that fits; return the roots whose partial files must now be deleted."""
-        partial_roots = self.discard(record.key)
+        partial_roots = self.refund_download(record.key)
         has_limit = next(self._limits(record), None) is not None
         if not has_limit:
             return []
@@ -211,7 +213,7 @@ class Quotas:
         self._charge(record, growth)
         return other_roots[1:]
 
-    def discard(self, key: ArtifactKey) -> list[bytes]:
+    def refund_download(self, key: ArtifactKey) -> list[bytes]:
         """Refund an artifact's download; return the roots of its partial files, the latest first."""
         download = self._downloads.pop(key, None)
         if download is None:
@@ -221,12 +223,12 @@ class Quotas:
 
     # --- waiting ----------------------------------------------------------------------------------
 
-    def hold(self, record: Record, now: float) -> bool:
+    def enqueue(self, record: Record, now: float) -> bool:
         """Queue a version that does not fit; return whether it is the first of its account to wait."""
         exceeded = self._exceeded_limit(record)
         assert exceeded is not None
         account, _ = exceeded
-        self.leave(record.key)
+        self.dequeue(record.key)
         self._waits_for[record.key] = account
         is_first = account not in self._waiting
         waiting = self._waiting.setdefault(account, _Waiting())
@@ -235,7 +237,7 @@ class Quotas:
         self.check_at = min(self.check_at, now + _RECHECK)
         return is_first
 
-    def leave(self, key: ArtifactKey) -> None:
+    def dequeue(self, key: ArtifactKey) -> None:
         """Remove an artifact's version from the queue, if one is waiting."""
         account = self._waits_for.pop(key, None)
         if account is not None:
@@ -265,7 +267,7 @@ class Quotas:
             growth = self._growth(record)
             if growth == 0 or growth - already_charged <= room:
                 room -= growth
-                self.leave(record.key)
+                self.dequeue(record.key)
                 fitting.append(record)
         waiting.insufficient_room = None if fitting else room
         return fitting
@@ -276,13 +278,13 @@ class Quotas:
         limit_by_account = dict(self._limits(any_record))
         return limit_by_account.get(account, inf)
 
-    def waiting(self) -> list[Record]:
+    def waiting_records(self) -> list[Record]:
         """Return the versions that wait for room."""
         return [record for waiting in self._waiting.values() for record in waiting.records.values()]
 
     def problems(self) -> list[Problem]:
         """Return one problem for the origins and tokens whose new versions wait for room."""
-        full_accounts = self.full()
+        full_accounts = self.full_accounts()
         if not full_accounts:
             return []
         first, *others = full_accounts
@@ -304,7 +306,7 @@ class Quotas:
             remedy = f"a token node may fill half of this disk by default: {remedy}"
         return [problem("quota_reached", text, remedy)]
 
-    def full(self) -> list[FullAccount]:
+    def full_accounts(self) -> list[FullAccount]:
         """Return the accounts for which versions are waiting."""
         full_accounts = []
         for account, waiting in self._waiting.items():

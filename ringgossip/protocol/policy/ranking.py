@@ -66,7 +66,7 @@ class Ranking:
         needs_ranking = newest.kind in RANKED_KINDS and (newest.kind, newest.name) not in self._standings
         is_pointer = target_of(newest) is not None
         if needs_ranking or is_pointer:
-            self.changed(newest, now)
+            self.on_artifact_changed(newest, now)
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -76,7 +76,7 @@ class Ranking:
             return False
         return record.origin in self._standing_of(record).outranked
 
-    def leading(self, outranked: Record) -> tuple[Record, ...]:
+    def leading_versions(self, outranked: Record) -> tuple[Record, ...]:
         """Return the versions that outrank this one, the winner first."""
         return self._standing_of(outranked).leading
 
@@ -88,7 +88,7 @@ class Ranking:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def changed(self, record: Record, now: float) -> Out:
+    def on_artifact_changed(self, record: Record, now: float) -> Out:
         """Rank a name again, because this artifact has a new record, has ended, or was lost or found."""
         out = Out()
         if record.kind not in RANKED_KINDS:

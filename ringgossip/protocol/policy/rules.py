@@ -32,24 +32,24 @@ from ringgossip.protocol.membership.node_metadata import (
     MemberFacts,
     kinds_of,
 )
+from ringgossip.protocol.policy.census import (
+    Census,
+    selects,
+    wanted_kinds,
+    wants_some,
+)
 from ringgossip.protocol.policy.eligibility import (
     Candidate,
     No,
     disk_blocks,
     disk_stops,
     may_receive,
+    receivable_kinds,
     refusals,
-    taken,
 )
 from ringgossip.protocol.policy.members import Members
 from ringgossip.protocol.policy.ranking import RANKED_KINDS, Ranking
-from ringgossip.protocol.policy.rescans import Rescans
-from ringgossip.protocol.policy.wanting import (
-    Census,
-    selects,
-    wanted_kinds,
-    wants_some,
-)
+from ringgossip.protocol.policy.rescan_queue import RescanQueue
 from ringgossip.protocol.policy.weights import (
     Weighing,
     plan_for,
@@ -117,7 +117,7 @@ class Rules:
         self._census: dict[str, Census] = {}  # cached by kind, until any metadata changes
         self._census_alone: dict[str, Census] = {}  # the same, as if this node were in no storage group
         self.weights = Weighing(members.candidate)
-        self.rescans = Rescans(timing, now)
+        self.rescans = RescanQueue(timing, now)
 
         # Calls that one of these parts answers alone.
         self.candidate = members.candidate
@@ -127,7 +127,7 @@ class Rules:
         self.reader = members.reader
         self.read_refusal = members.read_refusal
         self.may_name_bases = members.may_name_bases
-        self.limit_of = members.limit_of
+        self.bandwidth_limit_of = members.bandwidth_limit_of
         self.rate_limit_of = members.rate_limit_of
         self.compresses = members.compresses
         self.accepts_planes = members.accepts_planes
@@ -222,10 +222,10 @@ class Rules:
             self._disk_stopped = False  # Only the new limits may stop it.
         self.settings = settings
         self._update_disk_stopped()
-        self.members_changed(now)
+        self.on_members_changed(now)
         return self._report_changes(before)
 
-    def disk_changed(self, disk: DiskUse | None, now: float) -> Out:
+    def on_disk_measured(self, disk: DiskUse | None, now: float) -> Out:
         """Apply a new disk usage reading; return events for kinds that were blocked or unblocked."""
         before = self.facts()
         self.disk = disk
@@ -245,7 +245,7 @@ class Rules:
             return True
         return abs(self.disk.share - advertised) >= _DISK_STEP
 
-    def predecessor_removed(self, now: float) -> None:
+    def on_predecessor_removed(self, now: float) -> None:
         """Let the next readings resume receiving below `stop_percent`, not only at `resume_percent`.
 
         A clean-up's second copy may have stopped a disk that was between the two, and nothing frees more.
@@ -299,7 +299,7 @@ class Rules:
             kind,
             facts.role,
             ephemeral=facts.ephemeral,
-            receive=taken(me),
+            receive=receivable_kinds(me),
             interval=settings.interval,
             ephemeral_interval=settings.ephemeral_interval,
         )
@@ -307,12 +307,12 @@ class Rules:
 
     # --- other members ----------------------------------------------------------------------------
 
-    def member_up(self, peer: PeerId, now: float) -> None:
+    def on_member_up(self, peer: PeerId, now: float) -> None:
         """Handle a member coming up. A return within the grace period changes no placement."""
         if self._grace_ends.pop(peer, None) is None:
-            self.members_changed(now, peer)
+            self.on_members_changed(now, peer)
 
-    def member_down(self, peer: PeerId, left: bool, now: float) -> None:
+    def on_member_down(self, peer: PeerId, left: bool, now: float) -> None:
         """Handle a member going down. One that left cleanly gets a grace period only if it wants games.
 
         Otherwise each restart of the trainer would make the players copy all games once more.
@@ -320,27 +320,27 @@ class Rules:
         member = self.candidate(peer)
         is_consumer = member is not None and not member.ephemeral and wants_some(member, "games")
         if left and not is_consumer:
-            self.weights.gone(peer)
-            self.members_changed(now, peer)
+            self.weights.on_member_gone(peer)
+            self.on_members_changed(now, peer)
         else:
             self._grace_ends[peer] = now + self._timing.grace
 
-    def members_changed(self, now: float, peer: PeerId | None = None) -> None:
+    def on_members_changed(self, now: float, peer: PeerId | None = None) -> None:
         """Invalidate caches, and schedule a rescan of what concerns `peer`, or else of the whole catalog."""
-        self._members.changed()
+        self._members.clear_cache()
         self._census.clear()
         self._census_alone.clear()
-        self.weights.metas_changed()
+        self.weights.on_metadata_changed()
         if peer is not None and self._is_on_our_disk(peer):
-            self.rescans.members_changed(now)  # A storage group divides all downloads among its nodes.
+            self.rescans.on_members_changed(now)  # A storage group divides all downloads among its nodes.
         else:
-            self.rescans.members_changed(now, peer)
+            self.rescans.on_members_changed(now, peer)
 
     def _is_on_our_disk(self, peer: PeerId) -> bool:
         member = self.candidate(peer)
         return member is not None and member.place == self.myself().place
 
-    def is_remembered(self, peer: PeerId) -> bool:
+    def is_in_grace_period(self, peer: PeerId) -> bool:
         """Return whether a lost member is within its grace period, so that its copies still count."""
         return peer in self._grace_ends
 
@@ -379,7 +379,7 @@ class Rules:
         A larger limit may still cover it, but not for long. If such a member counted first, the three with
         the largest limits would end up with every old version.
         """
-        census = self.census(record.kind).narrowed(record)
+        census = self.census(record.kind).for_version(record)
         return census.of_keepers(census.limiters)
 
     def _for_version(self, census: Census, record: Record, peer: PeerId | None = None) -> Census:
@@ -388,7 +388,7 @@ class Rules:
         Metadata says only for which kinds a member ranks. If it wants an outranked version all the same, as
         its author or by another rule, the others do not count on that copy.
         """
-        census = census.narrowed(record)
+        census = census.for_version(record)
         if not self.ranking.is_outranked(record):
             return census
         if peer is not None and peer in census.rankers and not self.is_outranked_for(peer, record):
@@ -417,8 +417,8 @@ class Rules:
         expired = [peer for peer, until in self._grace_ends.items() if now >= until]
         for peer in expired:
             del self._grace_ends[peer]
-            self.weights.gone(peer)
-            self.members_changed(now, peer)
+            self.weights.on_member_gone(peer)
+            self.on_members_changed(now, peer)
         return []
 
     def next_wakeup(self) -> float:

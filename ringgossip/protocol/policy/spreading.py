@@ -7,6 +7,9 @@ from ringgossip.events import PushRefused
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Choose, Draw, Out, Tell
+from ringgossip.protocol.policy.census import (
+    wanted_kinds,
+)
 from ringgossip.protocol.policy.eligibility import (
     CODES,
     Candidate,
@@ -15,9 +18,6 @@ from ringgossip.protocol.policy.eligibility import (
     may_receive,
 )
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.wanting import (
-    wanted_kinds,
-)
 from ringgossip.protocol.policy.weights import (
     Turns,
     is_pushed,
@@ -59,14 +59,14 @@ class Spreading:
         me = self._rules.myself()
         candidates = []
         for candidate in self._holders(record):
-            if candidate.peer == self._rules.me or self._rules.is_remembered(candidate.peer):
+            if candidate.peer == self._rules.me or self._rules.is_in_grace_period(candidate.peer):
                 continue
             if may_push(me, candidate, record.kind):
                 candidates.append(candidate)
         out = self._report_refusals(record.kind)
 
         def weight(candidate: Candidate) -> float:
-            return self._rules.weights.push(candidate, record, now)
+            return self._rules.weights.target_weight(candidate, record, now)
 
         plan = self._rules.plan(record.kind)
         chosen = push_targets(plan, candidates, weight, self._push_turns, self._rng)
@@ -90,7 +90,7 @@ class Spreading:
             self._refused[peer, kind] = verdict.code
         return out
 
-    def refusal_heard(self, peer: PeerId, kind: str, code: str) -> Out:
+    def on_refusal(self, peer: PeerId, kind: str, code: str) -> Out:
         """Handle a peer's refusal of a kind; emit `PushRefused` unless it was already reported."""
         member = self._member(peer)
         reported_code = self._refused.get((peer, kind), "")
@@ -108,7 +108,7 @@ class Spreading:
         # First draw a pool uniformly, and then the partners from that pool by weight.
         pool_size = self._pool_size(others, count)
         self._shuffle_front(others, pool_size)
-        weights = {peer: self._rules.weights.partner(peer) for peer in others[:pool_size]}
+        weights = {peer: self._rules.weights.partner_weight(peer) for peer in others[:pool_size]}
         are_weights_equal = len(set(weights.values())) <= 1
         if are_weights_equal:
             return others[:count]
@@ -125,7 +125,7 @@ class Spreading:
 
     def _pool_size(self, others: list[PeerId], count: int) -> int:
         """Return from how many members to draw `count` partners by weight."""
-        distinct_weights = {self._rules.weights.partner(peer) for peer in others[:_MAX_POOL]}
+        distinct_weights = {self._rules.weights.partner_weight(peer) for peer in others[:_MAX_POOL]}
         if len(others) <= _MAX_POOL and len(distinct_weights) <= 1:
             return count  # All members weigh the same, so the uniform draw is enough.
         return _MAX_POOL

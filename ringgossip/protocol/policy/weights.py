@@ -208,7 +208,7 @@ def share_of(priority: str) -> float:
     return SHARES[priority]
 
 
-def endangerment(copies: int, quality: float | None, age: float) -> tuple[int, float, float]:
+def risk_sort_key(copies: int, quality: float | None, age: float) -> tuple[int, float, float]:
     """Return a sort key that puts first the artifacts most at risk if this peer disappears.
 
     The order is fewest `copies` on other peers, then highest `quality`, then greatest `age` in seconds.
@@ -228,25 +228,25 @@ class Weighing:
         self._last_pulled_at: dict[PeerId, float] = {}  # when each member last pulled from us
         self._last_received_at: dict[PeerId, float] = {}  # when we last got a version that each member holds
 
-    def metas_changed(self) -> None:
+    def on_metadata_changed(self) -> None:
         """Invalidate the caches after node metadata changed."""
         self._partner_weights.clear()
         self._holder_candidates.clear()
 
-    def gone(self, peer: PeerId) -> None:
+    def on_member_gone(self, peer: PeerId) -> None:
         """Forget a member that is gone; if it returns, it counts as never synced."""
         self._last_pulled_at.pop(peer, None)
         self._last_received_at.pop(peer, None)
 
-    def given(self, peer: PeerId, now: float) -> None:
+    def on_member_pulled(self, peer: PeerId, now: float) -> None:
         """Record that a member pulled from us, which resets its age factor."""
         self._last_pulled_at[peer] = now
 
-    def saved(self, holders: Iterable[PeerId], now: float) -> None:
+    def on_version_received(self, holders: Iterable[PeerId], now: float) -> None:
         """Record that we received a version that these members hold."""
         self._last_received_at |= dict.fromkeys(holders, now)
 
-    def partner(self, peer: PeerId) -> float:
+    def partner_weight(self, peer: PeerId) -> float:
         """Return a peer's weight as a gossip partner and as a requester."""
         weight = self._partner_weights.get(peer)
         if weight is None:
@@ -255,12 +255,12 @@ class Weighing:
             self._partner_weights[peer] = weight
         return weight
 
-    def push(self, candidate: Candidate, record: Record, now: float) -> float:
+    def target_weight(self, candidate: Candidate, record: Record, now: float) -> float:
         """Return a peer's weight as a push target for `record`."""
         since = _seconds_since(self._last_pulled_at.get(candidate.peer), now)
         return push_weight(candidate, since_sync=since, quality=quality_of(record)).value
 
-    def urgency(
+    def least_urgent_holder(
         self, record: Record, holders: Iterable[PeerId], now: float
     ) -> tuple[Candidate, Weight] | None:
         """Return the holder of a version with the lowest drain urgency, and that urgency."""

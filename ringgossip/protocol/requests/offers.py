@@ -109,7 +109,7 @@ class Fetching:
             return code
         if peer == self._me and not self._transfer.quotas.verdict(record):
             return "quota"
-        verdict = self._wants.wanting_of(peer, record, asked=True)
+        verdict = self._wants.verdict_for(peer, record, asked=True)
         # A member that is down is reported as unreachable, not as refusing.
         if not isinstance(verdict, No) or peer not in self._membership.alive():
             return ""
@@ -123,10 +123,10 @@ class Fetching:
 
     def is_wanted_anyway(self, record: Record) -> bool:
         """Return whether our role and rules want a version for this node's own use, within `keep:`."""
-        verdict = self._wants.wanting(record)
+        verdict = self._wants.our_verdict(record)
         if isinstance(verdict, No) and verdict.code == "storage_group":
             return self._rules.takes(record)  # It gets here over the shared disk.
-        return self._wants.awaits(record) and not self._demand.is_backup_copy(record)
+        return self._wants.wants_now_or_later(record) and not self._demand.is_backup_copy(record)
 
     def hurry(self, record: Record, priority: int, now: float) -> tuple[str, Out]:
         """Like `fetch`, for a version that `is_wanted_anyway`.
@@ -136,10 +136,10 @@ class Fetching:
         if self._shared_storage.has_shared_copy(record):
             return "present", []
         if self._is_on_shared_disk(record):
-            return "", self._shared_storage.ask(record, now)
+            return "", self._shared_storage.on_user_request(record, now)
         if self._versions.held_sequence(record.key) >= record.sequence:
             return "present", []
-        self._demand.ask(record.key, record.sequence, PRIORITIES[priority])
+        self._demand.request(record.key, record.sequence, PRIORITIES[priority])
         return "", self._transfer.want(record, now, insist=True)
 
     def _is_on_shared_disk(self, record: Record) -> bool:
@@ -157,7 +157,7 @@ class Fetching:
         if self._shared_storage.has_shared_copy(record):
             return "present", []
         if self._is_on_shared_disk(record):
-            return "", self._shared_storage.ask(record, now)
+            return "", self._shared_storage.on_user_request(record, now)
         return self.pull(record, priority, limit, now, is_backup)
 
     def pull(
@@ -172,7 +172,7 @@ class Fetching:
         stays_backup = is_backup and self._demand.is_backup_copy(record)
         if stays_backup and not self._demand.has_room_for(record):
             return "disk", []
-        self._demand.ask(record.key, record.sequence, PRIORITIES[priority])
+        self._demand.request(record.key, record.sequence, PRIORITIES[priority])
         out = [] if stays_backup else self._flags.ask(record, PRIORITIES[priority])
         self._transfer.limit(record.key, limit)
         return "", out + self._transfer.want(record, now, insist=True)
@@ -247,7 +247,7 @@ class Offers:
     ) -> tuple[str, Out]:
         """Accept or refuse one offered version, and start pulling it if accepted."""
         is_here = self._versions.held_sequence(record.key) >= record.sequence
-        if not is_here and not self._rebalancing.accepts(record, offer, now):
+        if not is_here and not self._rebalancing.try_accept(record, offer, now):
             return "not_wanted", []
         if offer.asked:
             code, out = self._fetching.fetch(record, offer.priority, limit, now, offer.backup)
@@ -255,8 +255,8 @@ class Offers:
             code, out = "present", []
         else:
             # An automatic offer means that the version is under-replicated, which overrides eviction.
-            freed = self._wants.copies_fall_short(record)
-            verdict = self._wants.wanting(record) and self._transfer.quotas.verdict(record)
+            freed = self._wants.want_despite_keep(record)
+            verdict = self._wants.our_verdict(record) and self._transfer.quotas.verdict(record)
             code = verdict.code if isinstance(verdict, No) else ""
             out = freed if code else [*freed, *self._transfer.want(record, now)]
         if not code:
@@ -274,7 +274,7 @@ class Offers:
             entry, offerer, offer, limit = early
             code, effects = self._take(record, offer, limit, entry, offerer, now)
             out += [Send(offerer, OfferAnswered(entry, code), LINK), *effects]
-        expected, forgotten = self._flags.met(record)
+        expected, forgotten = self._flags.take_expectations(record)
         out += forgotten
         if expected and record.origin != self._name:
             out += self._fetching.fetch(record, PRIORITIES.index("normal"), None, now)[1]

@@ -29,7 +29,7 @@ from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy.wanting import wanted_kinds
+from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.requests.answers import (
     FAILED,
@@ -300,7 +300,7 @@ class Requests:
         if conditions := asked.conditions:
             records = [record for record in records if meets(record.name, record.metadata, conditions)]
         request.matched += len(records)
-        chosen = [self._placement.current(record) or record for record in records]
+        chosen = [self._placement.current_version(record) or record for record in records]
         if asked.only_wanted:
             chosen = list(filter(self._fetching.is_wanted_anyway, chosen))
         if asked.prefer_ephemeral:
@@ -604,7 +604,7 @@ class Signals:
         facts = self._rules.facts()
         if facts == before:
             return []
-        self._rules.members_changed(now)
+        self._rules.on_members_changed(now)
         return self._membership.change_facts(facts, now)
 
     def _catch_up(self, now: float) -> Out:

@@ -124,13 +124,15 @@ class Announcing:
     def _has_current_consumer(self, growing: _Growing, now: float) -> bool:
         """Return whether a lasting node that wants the artifact is current, so that backups can wait."""
         record = growing.newest
-        current = self._replica_map.confirmed(growing.as_of(now - self._settings.current_within))
+        current = self._replica_map.holders_of_this_or_later(
+            growing.as_of(now - self._settings.current_within)
+        )
         return any(
             not wanter.ephemeral
             and may_receive(wanter, record.kind)
             and wanter.peer in current
             and not self._membership.suspected(wanter.peer)
-            for wanter in self._placement.staying(self._audience.wanters(record))
+            for wanter in self._placement.staying_members(self._audience.wanters(record))
         )
 
     # --- inputs -----------------------------------------------------------------------------------
@@ -161,7 +163,7 @@ class Announcing:
         peers = self._audience.recipients(growing.newest)
         backups = [peer for peer in self._wants.pullers(growing.newest) if peer not in peers]
         growing.has_late_holders = bool(backups)
-        is_news = any(peer not in growing.notified for peer in self._placement.living(backups))
+        is_news = any(peer not in growing.notified for peer in self._placement.live_peers(backups))
         if is_news and not self._has_current_consumer(growing, now):
             due = growing.backups_notified_at + self._fallback_interval()
             if now >= due:
@@ -182,7 +184,7 @@ class Announcing:
         news = News((growing.newest.packed,))
         set_ = self._catalog.set_of(growing.newest)
         out: Out = []
-        for peer in self._placement.living(peers):
+        for peer in self._placement.live_peers(peers):
             if peer not in growing.notified and self._knows_set(peer, set_):
                 growing.notified[peer] = None
                 out += self._unsent.say(peer, news)

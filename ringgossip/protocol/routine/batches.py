@@ -205,7 +205,7 @@ class Batches:
         for recent in list(takewhile(lambda recent: recent.admitted_at <= horizon, self._recent.values())):
             del self._recent[recent.record.key]
             # Its holders have all had time to announce their copies, so check that it has one.
-            self._lost_versions.copy_dropped(entry_of(recent.record), now)
+            self._lost_versions.on_copy_dropped(entry_of(recent.record), now)
         self._following = {peer: until for peer, until in self._following.items() if now < until}
         if now >= self._answers_by:
             self._unanswered.clear()

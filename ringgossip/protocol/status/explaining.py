@@ -21,8 +21,8 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BY_DIALLING, NEVER, Cause
 from ringgossip.protocol.download.pull import ASKING, Pull
 from ringgossip.protocol.download.supply import NO_HOLDER
+from ringgossip.protocol.policy.census import Wanted
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
-from ringgossip.protocol.policy.wanting import Wanted
 from ringgossip.protocol.policy.weights import push_weight
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking, claims_text, public_name
@@ -165,16 +165,20 @@ class Explainer:
         else:
             sentences = self._about_node(record, standing, obstacles, now)
             sentences += self._about_copies(record, standing, obstacles, holders)
-            sentences.append(self._absent_holders.explanation(self._placement.current(record) or record, now))
+            sentences.append(
+                self._absent_holders.explanation(self._placement.current_version(record) or record, now)
+            )
             sentences += self._about_sending(standing, obstacles)
         visible = self._versions.visible(key) if is_local else None
         claims = Claim.NONE if visible is None else self._guard.claims(visible, now)
         sentences += self._about_claims(key, now) if is_local else []
 
-        names = set(map(self._name_of, self._placement.living(holders)))
+        names = set(map(self._name_of, self._placement.live_peers(holders)))
         if self._placement.bucket.has_exactly(record):
             names.add(BUCKET_NAME)
-        urgency = self._rules.weights.urgency(record, [source for source in sources if source != peer], now)
+        urgency = self._rules.weights.least_urgent_holder(
+            record, [source for source in sources if source != peer], now
+        )
         return Explanation(
             record.key.text,
             candidate.name,
@@ -186,7 +190,7 @@ class Explainer:
             self._rules.plan(record.kind).name if record.origin == self._rules.myself().name else "",
             push_weight(candidate).value,
             urgency[1].value if urgency is not None and standing.is_coming else None,
-            None if is_local else self._rules.limit_of(peer).rate,
+            None if is_local else self._rules.bandwidth_limit_of(peer).rate,
             obstacles.first(),
             " ".join(filter(None, sentences)),
             tuple(map(public_name, claims)),
@@ -227,7 +231,7 @@ class Explainer:
         self, record: Record, standing: _Standing, obstacles: _Obstacles, holders: list[PeerId]
     ) -> list[str]:
         """Say where else the version is, and whether that is enough."""
-        on_nodes = self._confirmed(record, self._placement.living(holders))
+        on_nodes = self._confirmed(record, self._placement.live_peers(holders))
         in_bucket = int(self._placement.bucket.has_exactly(record))
         return [
             obstacles.absent or self._other_holders(record, holders, standing.peer),
@@ -238,7 +242,7 @@ class Explainer:
 
     def _about_claims(self, key: ArtifactKey, now: float) -> list[str]:
         """Say why this node holds each version, apart from one that is merely the newest."""
-        held = sorted(self._versions.claims(key), key=lambda record: -record.sequence)
+        held = sorted(self._versions.held_with_claims(key), key=lambda record: -record.sequence)
         sentences = [_why_held(record, self._guard.claims(record, now)) for record in held[:_MAX_EXPLAINED]]
         more = len(held) - _MAX_EXPLAINED
         return sentences + ([f"It also holds {count_text(more, 'older version')}."] if more > 0 else [])
@@ -303,7 +307,7 @@ class Explainer:
     def stall_cause(self, key: ArtifactKey) -> Stall:
         """Return why the download of an artifact has stalled."""
         record = self._catalog.get(key)
-        holders = [] if record is None else list(self._placement.living(self._placement.sources(record)))
+        holders = [] if record is None else list(self._placement.live_peers(self._placement.sources(record)))
         holders = next(
             (list(pull.holders) for pull in self._transfer.pulls() if pull.record.key == key), holders
         )
@@ -328,14 +332,14 @@ class Explainer:
         """Return why a node wants a version, or why not, using local details if it is this node."""
         rules = self._rules
         if peer != self._me:
-            return self._wants.wanting_of(peer, record)
-        verdict = self._wants.wanting(record)
+            return self._wants.verdict_for(peer, record)
+        verdict = self._wants.our_verdict(record)
         on_request = isinstance(verdict, No) and verdict.code in ("not_wanted", "evicted")
         if (verdict or on_request) and not (fits := self._transfer.quotas.verdict(record)):
             return fits
-        if verdict and self._demand.is_asked(record):
+        if verdict and self._demand.is_requested(record):
             # Prefer a standing rule as the reason: it still applies after the request is fulfilled.
-            return self._wants.wanting_of(peer, record) or verdict
+            return self._wants.verdict_for(peer, record) or verdict
         if isinstance(verdict, No):
             # Our metadata has only the code; our settings and disk give the actual numbers.
             precise = may_receive(rules.myself(), record.kind, rules.settings.disk)
@@ -403,7 +407,7 @@ class Explainer:
 
     def _survivor(self, record: Record) -> str:
         """Describe the fallback for a version that no live member holds; empty if one does."""
-        current = self._placement.current(record)
+        current = self._placement.current_version(record)
         if current is None:
             if self._membership.is_running_refused(record.origin):
                 return f"It is unavailable until {record.origin} is upgraded."
@@ -412,14 +416,14 @@ class Explainer:
 
     def _limit(self, peer: PeerId, name: str) -> str:
         """Describe our upload limit for a node; empty if there is none."""
-        limit = self._rules.limit_of(peer)
+        limit = self._rules.bandwidth_limit_of(peer)
         if limit.rate is None:
             return ""
         return f"This node sends at most {rate_text(limit.rate)} to {name} ({limit.rule})."
 
     def _held_back(self, record: Record, now: float) -> str:
         """Describe the open breakers if they block every live holder of a version; otherwise empty."""
-        holders = self._placement.living(self._placement.sources(record))
+        holders = self._placement.live_peers(self._placement.sources(record))
         views = [view for peer in holders if (view := self._breakers.open_for(peer, now)) is not None]
         if not views or len(views) < len(holders):
             return ""

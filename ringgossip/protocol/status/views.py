@@ -67,18 +67,18 @@ class Views:
     def is_readable_here(self, record: Record) -> bool:
         """Return whether an artifact's current version can be read here, given its newest record."""
         shown = self._shared_storage.shared_copy(record.key)
-        current = self._placement.current(record) or record
+        current = self._placement.current_version(record) or record
         return self._inventory.holds(current) or (shown is not None and shown.record == current)
 
     def artifact_view(self, record: Record) -> ArtifactView:
         """Return one artifact with its holders."""
         complete, shown = self._inventory.holds(record), self._shared_storage.shared_copy(record.key)
-        holders = set(map(self._name_of, self._placement.living(self._holders(record))))
+        holders = set(map(self._name_of, self._placement.live_peers(self._holders(record))))
         if complete:
             holders.add(self._name)
         if self._placement.bucket.has_exactly(record) and not record.withdrawn:
             holders.add(BUCKET_NAME)
-        current = self._placement.current(record)
+        current = self._placement.current_version(record)
         view = ArtifactView(
             record,
             complete,
@@ -96,14 +96,14 @@ class Views:
     def _holders(self, record: Record) -> list[PeerId]:
         """Return the other holders. Those of a live file may have a routine version that we do not know."""
         if KINDS[record.kind].live and self._catalog.get(record.key) == record:
-            return self._replica_map.confirmed(record)
+            return self._replica_map.holders_of_this_or_later(record)
         return self._replica_map.holders(record)
 
     def receipt(self, key: ArtifactKey, record: Record) -> ReceiptView:
         """Return the living members that confirmed a copy of this or a later version."""
-        living = self._placement.living(self._placement.confirmed(record))
+        living = self._placement.live_peers(self._placement.other_holders(record))
         holders = {self._name_of(peer) for peer in living if peer != self._me}
-        if self._placement.in_bucket(record):
+        if self._placement.bucket_evidence(record):
             holders.add(BUCKET_NAME)
         return ReceiptView(record, tuple(sorted(holders)))
 
@@ -144,7 +144,7 @@ class Views:
         """Return the uploads in progress, one entry per receiving peer."""
         views = []
         for peer, roots, rate in self._serving.uploads(now):
-            known = [found[0].key.text for root in roots if (found := self._inventory.available(root))]
+            known = [found[0].key.text for root in roots if (found := self._inventory.available_chunks(root))]
             views.append(UploadView(self._name_of(peer), tuple(sorted(known)), rate))
         return sorted(views, key=lambda view: view.to)
 

@@ -204,7 +204,7 @@ class Serving:
         self._waiting: dict[PeerId, Requester] = {}  # includes every requester with a non-empty queue
         self._is_outside = is_outside
         self._abroad: dict[PeerId, Requester] = {}  # requesters in other zones with granted chunks
-        self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
+        self._progress = Progress(settings.progress_interval, self._lag, inventory.chunks_at_peers)
         self._referrals = Referrals(
             linked=self._requesters.__contains__,
             is_inside=is_inside,
@@ -265,8 +265,8 @@ class Serving:
         return []
 
     def _available(self, root: bytes, peer: PeerId) -> tuple[Record, BitSet | None] | None:
-        """Like `Inventory.available`, but only among the artifacts that `peer` may read."""
-        known = self._inventory.available(root)
+        """Like `Inventory.available_chunks`, but only among the artifacts that `peer` may read."""
+        known = self._inventory.available_chunks(root)
         if known is None or (reader := self._reader_of(peer)) is None:
             return known
         records = self._inventory.with_content(root) or [known[0]]
@@ -274,7 +274,7 @@ class Serving:
 
     def _unavailable(self, peer: PeerId, request: int, root: bytes, reason: str) -> Out:
         """Refuse a request. A peer cannot know our `exclude:`, so say if that is the cause."""
-        known, reader = self._inventory.available(root), self._reader_of(peer)
+        known, reader = self._inventory.available_chunks(root), self._reader_of(peer)
         if known is not None and reader is not None:
             excluded = reader.refusal(known[0].kind, known[0].name) == "excluded"
             reason = EXCLUDED_FROM + known[0].kind if excluded else "you may not read it"
@@ -295,7 +295,7 @@ class Serving:
         if len(requester.interests) >= self._settings.interests and root not in requester.interests:
             return []
         # A peer that may not read a version learns nothing of our progress, and does not keep it here.
-        if self._available(root, requester.peer) or not self._inventory.available(root):
+        if self._available(root, requester.peer) or not self._inventory.available_chunks(root):
             requester.interests[root] = None
             self._progress.add(root, requester.peer)
         return self._have(root, requester.peer)
@@ -574,7 +574,7 @@ class Serving:
         places: dict[bytes, int] = {}
         shared, room = 0, -1
         for place, root in enumerate(roots, -len(roots)):
-            record = self._inventory.complete(root)
+            record = self._inventory.complete_record(root)
             size = 0 if record is None else record.size
             if size > room:
                 shared, room = place, TINY_BYTES
@@ -692,7 +692,7 @@ class Serving:
 
     def root_lost(self, root: bytes, now: float) -> Out:
         """Handle a dropped version: if it was the last with this content, refuse queued requests."""
-        if self._inventory.available(root) is not None:
+        if self._inventory.available_chunks(root) is not None:
             return []
         self._progress.forget(root)
         out = self._tell_interested(root)

@@ -92,7 +92,7 @@ class _Peer:
             me=self.id,
             name="",
             catalog=catalog,
-            ranking=Ranking(catalog, Fallbacks().current),
+            ranking=Ranking(catalog, Fallbacks().current_version),
             member=lambda peer: None,
             alive=tuple,
             now=0.0,

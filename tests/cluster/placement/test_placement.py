@@ -18,8 +18,8 @@ from ringgossip.cli.demo.data import add_games, create_games_db, write_checkpoin
 from ringgossip.client import Artifact
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
+from ringgossip.protocol.policy.census import Census
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.wanting import Census
 from tests.helpers.cluster import Cluster, Node, probe_rounds
 from tests.helpers.waiting import TIMEOUT, until
 

@@ -418,9 +418,9 @@ def test_node_without_keys_lists_and_gets_an_older_version() -> None:
     world = started(spec("writer", KEYS), spec("rented"))
     first, _ = (publish(world, 0, "models", "net.pt") for _ in range(2))
     node, peer = world.nodes[1], core(world, 1)
-    act(world, node.index, lambda m, now: m.older_versions.request(first.key, now))
+    act(world, node.index, lambda m, now: m.older_versions.request_missing_records(first.key, now))
     world.run(2.0)
-    assert peer.machines.older_versions.available(first.key)[-1] == (first, [BUCKET])
+    assert peer.machines.older_versions.available_versions(first.key)[-1] == (first, [BUCKET])
     for _ in range(20):
         act(world, node.index, lambda m, now: m.older_versions.fetch(first, now))
         world.run(1.0)

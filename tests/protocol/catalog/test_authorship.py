@@ -118,10 +118,10 @@ def test_record_from_a_lost_disk_is_superseded_by_republishing() -> None:
     ours, _ = desk.persist(desk.author.publish(desk.draft(1), 0.0))
     old = Origin(store=b"the lost").record(manifest_of(9, "old"), "m.pth", "models", sequence=7)
     desk.catalog.admit(old)
-    again, _ = desk.persist(desk.author.met(old, ours, 5.0))
+    again, _ = desk.persist(desk.author.on_own_record_received(old, ours, 5.0))
     assert (again.sequence, again.root) == (8, ours.root)
-    assert desk.author.met(again, old, 6.0) == []
-    assert desk.author.met(old, None, 6.0) == []
+    assert desk.author.on_own_record_received(again, old, 6.0) == []
+    assert desk.author.on_own_record_received(old, None, 6.0) == []
 
 
 def test_record_signed_with_another_certificate_of_ours_is_superseded() -> None:
@@ -133,11 +133,11 @@ def test_record_signed_with_another_certificate_of_ours_is_superseded() -> None:
     stolen = other.record(manifest_of(9, "evil"), "m.pth", "models", sequence=7)
     desk.catalog.add_certificate(other.signer.certificate)
     desk.catalog.admit(stolen)
-    again, _ = desk.persist(desk.author.met(stolen, ours, 5.0))
+    again, _ = desk.persist(desk.author.on_own_record_received(stolen, ours, 5.0))
     assert (again.sequence, again.root) == (8, ours.root)
     # Our disk was restored from a backup, so a record published after the backup is rightly newer.
     newer = desk.origin.record(manifest_of(9, "newer"), "m.pth", "models", sequence=9)
-    assert desk.author.met(newer, again, 6.0) == []
+    assert desk.author.on_own_record_received(newer, again, 6.0) == []
 
 
 def test_publishing_continues_at_max_sequence_until_stamps_run_out() -> None:

@@ -36,7 +36,7 @@ def idle_calls(count: int, lifetime: int) -> int:
     assert len(peer.machines.catalog) == count
     assert (
         len(list(peer.machines.catalog.listed()))
-        == peer.machines.survivors.lost()
+        == peer.machines.lost_versions.lost_count()
         == (0 if lifetime else count)
     )
     calls = 0

@@ -137,9 +137,11 @@ def test_withdrawal_clears_the_missing_copies_alarm() -> None:
     world.crash(2)
     publish(world)
     world.run(200.0)
-    assert core(world, 0).machines.repair.below(world.nodes[0].clock()) and told(world, 0, CopiesMissing)
+    assert core(world, 0).machines.repair.under_replicated(world.nodes[0].clock()) and told(
+        world, 0, CopiesMissing
+    )
     withdraw(world)
-    assert core(world, 0).machines.repair.below(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.under_replicated(world.nodes[0].clock()) == []
     world.run(100.0)
     assert told(world, 0, CopiesComplete)
 
@@ -181,9 +183,9 @@ def test_retirement_unlists_the_nodes_artifacts_and_keeps_files() -> None:
     world.crash(0, machine=True)
     world.run(60.0)
     before = files(world)
-    assert core(world, 1).machines.repair.below(world.nodes[1].clock()) or core(
+    assert core(world, 1).machines.repair.under_replicated(world.nodes[1].clock()) or core(
         world, 2
-    ).machines.repair.below(0.0)
+    ).machines.repair.under_replicated(0.0)
     world.retire("n0", by=1)
     world.run(40.0)
     for index in (1, 2):
@@ -191,7 +193,9 @@ def test_retirement_unlists_the_nodes_artifacts_and_keeps_files() -> None:
         assert [event.name for event in told(world, index, NodeRetired)] == ["n0"]
         verdict = wanting_of(core(world, index), KEY, f"n{index}")
         assert isinstance(verdict, No) and verdict.code == "retired"
-        assert all("n0" not in short.artifact for short in core(world, index).machines.repair.below(0.0))
+        assert all(
+            "n0" not in short.artifact for short in core(world, index).machines.repair.under_replicated(0.0)
+        )
     assert files(world) == before
     world.crash(2)
     world.restart(2)

@@ -276,7 +276,7 @@ def test_critical_request_retries_holder_with_spent_budget() -> None:
     for request in dict.fromkeys(number for _, number, _ in puller.asked()):
         puller.hear(A, Busy(request, 30.0, "byte budget spent until 2026-12-01 00:00 UTC"))
     before = len(puller.sent(GetChunks))
-    puller.demand.ask(records[0].key, 1, "critical")
+    puller.demand.request(records[0].key, 1, "critical")
     puller.want(records[0], A)
     asked = [send.message for send in puller.sent(GetChunks)[before:]]
     assert asked and {message.root for message in asked} == {FORTY.root}  # type: ignore[union-attr]
@@ -870,6 +870,6 @@ def test_urgent_download_gets_extra_slot_only_beside_less_urgent_ones() -> None:
     first, second, third = (puller.origin.record(manifest_of(4, name), f"{name}.db") for name in "abc")
     puller.want(first)
     for record, waiting in ((second, 0), (first, 0), (third, 1)):
-        puller.demand.ask(record.key, record.sequence, "high")
+        puller.demand.request(record.key, record.sequence, "high")
         puller.want(record)
         assert puller.transfer.progress.waiting() == waiting

@@ -111,7 +111,10 @@ def test_own_artifact_without_a_copy_is_reported_after_ten_minutes_if_a_member_c
     world.publish(0, "models", "a.pth", size=50_000 * KB)
 
     def alone() -> list[str]:
-        return [record.name for record, _ in core(world, 0).machines.repair.only_here(world.nodes[0].clock())]
+        return [
+            record.name
+            for record, _ in core(world, 0).machines.repair.long_without_other_copy(world.nodes[0].clock())
+        ]
 
     world.run(590.0)
     assert alone() == []

@@ -95,9 +95,9 @@ def test_refusal_causes_few_handshakes(
     software[old] = OLD
     world = started(PeerSpec("seed"), PeerSpec("other"))
     restart(world, old)
-    links, opened = [], on_links.opened
+    links, opened = [], on_links.on_link_opened
     monkeypatch.setattr(
-        on_links, "opened", lambda m, link, *rest: links.append(link) or opened(m, link, *rest)
+        on_links, "on_link_opened", lambda m, link, *rest: links.append(link) or opened(m, link, *rest)
     )
     world.run(300.0)
     assert 0 < len(links) / 2 < 200  # Both ends count each link.

@@ -207,7 +207,7 @@ def test_link_only_messages_are_rejected_by_datagram() -> None:
     record = core(world, 0).machines.catalog.get(key)
     assert record is not None
     sender = core(world, 0).machines.dialing.peers()[0]
-    core(world, 0).machines.replica_map._empty(core(world, 0).machines.replica_map._book(sender))
+    core(world, 0).machines.replica_map._drop_all(core(world, 0).machines.replica_map._book(sender))
     entry = record.key.hash + (1).to_bytes(8, "big") + record.root
     for lie in (Holding(entry, b""), HoldingsList(True, True, entry), Interest(record.root, True)):
         core(world, 0).receive(lie, sender, Address("127.0.0.1", 9), world.nodes[0].clock())

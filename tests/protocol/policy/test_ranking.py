@@ -31,12 +31,12 @@ class Cluster:
             manifest, name, kind, stamp=self.stamp, sequence=self.stamp, **fields
         )
         self.catalog.admit(record)
-        self.notices = self.ranking.changed(record, 0.0)
+        self.notices = self.ranking.on_artifact_changed(record, 0.0)
         return record
 
     def lose(self, record, fallback=None):
         self.fallbacks[record.key] = fallback
-        self.ranking.changed(record, 0.0)
+        self.ranking.on_artifact_changed(record, 0.0)
 
     def outranked(self):
         self.ranking.wake(10.0)

@@ -13,7 +13,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.policy.rescans import Rescans
+from ringgossip.protocol.policy.rescan_queue import RescanQueue
 from ringgossip.protocol.policy.spreading import Spreading
 from ringgossip.protocol.policy.weights import Lane, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
@@ -212,7 +212,7 @@ def test_explanation_prefers_role_over_request() -> None:
     world = together(PeerSpec("train", role="training"), PeerSpec("play", role="selfplay"))
     key = published(world, 1, "models")
     peer = core(world, "train")
-    peer.machines.demand.ask(key, 1)
+    peer.machines.demand.request(key, 1)
     assert getattr(wanting_of(peer, key, "train"), "why", "") == "asked"
     assert peer.query.explain(key, "train", world.now).code == "role"
 
@@ -266,19 +266,19 @@ def test_partners_are_drawn_by_weight() -> None:
     )
     drawn = [spreading.partners(1)[0] for _ in range(4000)]
     share = sum(peer == bytes([1]) * 16 for peer in drawn) / 4000
-    heavy, light = (rules.weights.partner(bytes([i]) * 16) for i in (1, 2))  # type: ignore[arg-type]
+    heavy, light = (rules.weights.partner_weight(bytes([i]) * 16) for i in (1, 2))  # type: ignore[arg-type]
     assert abs(share - heavy / (heavy + 2 * light)) < 0.03
     assert rules.rescans.due < NEVER
 
 
 def test_membership_churn_does_not_starve_the_catalog_scan() -> None:
     key_hashes = [bytes([number]) for number in range(30)]
-    rescans = Rescans(ReplicaSettings(scan_batch=4), now=0.0)
+    rescans = RescanQueue(ReplicaSettings(scan_batch=4), now=0.0)
     judged = set()
     for _ in range(20):
         now = rescans.due
         judged.update(rescans.take_batch(key_hashes, now))
-        rescans.members_changed(now)
+        rescans.on_members_changed(now)
     assert judged == set(key_hashes)
 
 
@@ -302,7 +302,7 @@ def test_backup_copies_are_requested_after_all_that_is_wanted() -> None:
     assert backup is not None and demand.is_backup_copy(backup)
     assert demand.priority_of(backup) == "background"
     assert demand.rank(backup) > max(rank_of(kind, "background") for kind in KINDS)
-    demand.ask(key, 2, "critical")  # as a drain does
+    demand.request(key, 2, "critical")  # as a drain does
     assert (demand.priority_of(backup), demand.rank(backup, Lane.BULK)) == (
         "critical",
         rank_of("games", "critical"),

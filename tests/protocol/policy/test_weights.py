@@ -7,10 +7,10 @@ from ringgossip.protocol.policy.weights import (
     SHARES,
     age_factor,
     drain_urgency,
-    endangerment,
     holder_worth,
     push_weight,
     quality_factor,
+    risk_sort_key,
     share_of,
 )
 from tests.helpers.candidates import disk, peer
@@ -81,7 +81,7 @@ def test_priority_shares() -> None:
 def test_the_most_endangered_comes_first() -> None:
     # (copies, quality, age): fewest copies, then quality, then age.
     items = [(1, 0.9, 5.0), (0, 0.1, 5.0), (0, 0.9, 5.0), (0, None, 5.0), (0, 0.9, 60.0)]
-    assert sorted(items, key=lambda item: endangerment(*item)) == [
+    assert sorted(items, key=lambda item: risk_sort_key(*item)) == [
         (0, 0.9, 60.0),
         (0, 0.9, 5.0),
         (0, None, 5.0),

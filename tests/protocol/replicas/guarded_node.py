@@ -51,7 +51,9 @@ class Node:
 
     def hold(self, *name, keep=False, **terms):
         record = self.know(*name, **terms)
-        self.m.versions.became_visible(record, keep or self.m.versions.keeps_visible(record), 0.0)
+        self.m.versions.on_version_completed(
+            record, keep or self.m.versions.keeps_visible_as_predecessor(record), 0.0
+        )
         return record
 
     def withdraw(self, record, **life):
@@ -62,7 +64,7 @@ class Node:
         return self.withdraw(record, expired=True, series=SERIES, **life)
 
     def copy_to(self, name, record):
-        self.m.replica_map.note(Holding(entry_of(record), b""), self.cores[name].me)
+        self.m.replica_map.apply_announcement(Holding(entry_of(record), b""), self.cores[name].me)
 
     def obstacle(self, record, cause, *pledged, within=()):
         holders = tuple(self.cores[name].me for name in pledged)

@@ -183,14 +183,14 @@ def test_orphan_recovery_filters_by_config_key(config_key: str, pulled: set[str]
 def test_training_signal_is_forwarded_and_raises_weight_until_completed() -> None:
     world = world_of(*quiet(3))
     trainer = core(world, 2).me
-    before = core(world, 1).machines.rules.weights.partner(trainer)
+    before = core(world, 1).machines.rules.weights.partner_weight(trainer)
     world.nodes[0].give(3, 0, core(world, 0).signal, signal("TRAINING_STARTED", {"node_id": "n2"}))
     world.run(5.0)
-    during = core(world, 1).machines.rules.weights.partner(trainer)
+    during = core(world, 1).machines.rules.weights.partner_weight(trainer)
     assert during == before + 50
     world.nodes[0].give(3, 0, core(world, 0).signal, signal("TRAINING_COMPLETED", {"host": "n2"}))
     world.run(5.0)
-    assert core(world, 1).machines.rules.weights.partner(trainer) == before
+    assert core(world, 1).machines.rules.weights.partner_weight(trainer) == before
 
 
 @pytest.mark.parametrize("told_of", [True, False])
@@ -265,7 +265,7 @@ def test_offer_to_absent_target_survives_our_restart() -> None:
     assert world.nodes[1].disk.holds(key, 1)
     assert not artifact_flags(world, 2), "the target answered, and remembers it itself"
     assert world.nodes[1].disk.flags[key, "asked"] == 1
-    assert core(world, 1).machines.demand.asked()[key] == (1, "high")
+    assert core(world, 1).machines.demand.requests()[key] == (1, "high")
 
 
 def test_unanswered_offer_survives_restart_of_both_ends() -> None:
@@ -305,7 +305,7 @@ def test_expectation_of_unpublished_artifact_survives_restart(origin: str | None
     world.publish(0, "games", "next.db", size=100 * KB, changed=1.0)
     world.run(5.0)
     assert {key.name for key, _ in world.nodes[1].disk.holdings} == {"games.db", "next.db"}
-    assert not core(world, 1).machines.flags.table("expected")
+    assert not core(world, 1).machines.flags.entries_of("expected")
 
 
 def test_full_request_table_evicts_the_oldest(
@@ -318,8 +318,8 @@ def test_full_request_table_evicts_the_oldest(
         world.publish(0, "games", name)
         world.run(3.0)
         sync(world, 1, data_type="games", targets=("n1",))
-    assert [key.name for key in core(world, 1).machines.demand.asked()] == ["b", "c"]
-    assert [key.name for key, _, _ in core(world, 1).machines.flags.asked()] == ["b", "c"]
+    assert [key.name for key in core(world, 1).machines.demand.requests()] == ["b", "c"]
+    assert [key.name for key, _, _ in core(world, 1).machines.flags.requests()] == ["b", "c"]
 
 
 def test_request_priority_survives_restart() -> None:
@@ -337,7 +337,7 @@ def test_request_priority_survives_restart() -> None:
     world.restart(1)
     world.run(0.1)
     key = ArtifactKey("games", "n0", "games.db")
-    assert core(world, 1).machines.demand.asked()[key] == (1, "critical")
+    assert core(world, 1).machines.demand.requests()[key] == (1, "critical")
 
 
 def test_disk_error_backoff_survives_restart() -> None:

@@ -316,9 +316,9 @@ def test_backup_that_is_behind_leaves_repair_to_the_author(world, monkeypatch) -
         world.run(0.2)
         assert newest(world, index) == held and held.sequence == 1
         monkeypatch.setattr(machines.placement, "_me", bytes(16))  # the holder that would take over
-        monkeypatch.setattr(machines.placement, "wanted", lambda _: 9)
-        machines.repair.published(held, world.nodes[index].clock())
-        assert KEY.text not in [short.artifact for short in machines.repair.below(0.0)]
+        monkeypatch.setattr(machines.placement, "wanted_copies", lambda _: 9)
+        machines.repair.on_new_current_version(held, world.nodes[index].clock())
+        assert KEY.text not in [short.artifact for short in machines.repair.under_replicated(0.0)]
 
 
 def test_backup_is_updated_from_the_author_which_keeps_its_bases(world, monkeypatch) -> None:

@@ -31,7 +31,7 @@ def plan(m: Machines, key: ArtifactKey, copies: int, force: bool) -> list[str]:
     if newest is not None and not newest.withdrawn:
         life = newest.life
     _require_cluster_keeps_content(m, key, life, force)
-    eligible = m.verification.eligible(key.kind, newest)
+    eligible = m.verification.eligible_members(key.kind, newest)
     verifiers = [node.name for node in eligible]
     disks = len({node.place for node in eligible})
     # The bucket is read back only if it is needed, because that download may cost money.
@@ -64,9 +64,9 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             now = m.tasks.now
             if m.catalog.get(key) != record:
                 raise OperationFailed(f"{key.text} changed meanwhile: offload it again")
-            nodes = m.verification.verified(check)
+            nodes = m.verification.verified_holders(check)
             holders = [node.name for node in nodes]
-            verified = m.placement.on_nodes(record, nodes)
+            verified = m.placement.copies_on_nodes(record, nodes)
             if needs_bucket and m.bucket.is_verified(record, now):
                 holders.append(BUCKET_NAME)
                 verified.append(Copy(BUCKET, Holder.BUCKET_TRUSTED))

@@ -203,9 +203,9 @@ def wait_for_content(m: Machines, request: ArrivalRequest) -> Task[tuple[str, ..
     record = request.record
     deadline = m.tasks.now + request.timeout
     while m.catalog.get(record.key) == record:
-        if versions.is_on_shared_disk(m, record) or record in m.versions.held(record.key):
+        if versions.is_on_shared_disk(m, record) or record in m.versions.claimed_versions(record.key):
             break
-        if m.placement.current(record) != record:
+        if m.placement.current_version(record) != record:
             raise OperationFailed(
                 f"{record.kind} {record.name} was not rolled back: the last copy of the older version was "
                 f"lost before version {record.sequence} was made from it; see `ringgossip versions`"
@@ -285,7 +285,7 @@ def _is_current_content(m: Machines, record: Record) -> bool:
 
 
 def _is_available(m: Machines, record: Record) -> bool:
-    available = m.older_versions.available(record.key, across_ends=True)
+    available = m.older_versions.available_versions(record.key, across_ends=True)
     return any(version == record for version, _holders in available)
 
 
@@ -327,7 +327,7 @@ def _fetch_if_only_in_bucket(m: Machines, record: Record, deadline: float) -> Ta
 
 
 def _is_only_in_bucket(m: Machines, record: Record) -> bool:
-    available = m.older_versions.available(record.key)
+    available = m.older_versions.available_versions(record.key)
     return any(version == record and holders == [BUCKET] for version, holders in available)
 
 

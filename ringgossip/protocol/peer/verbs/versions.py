@@ -43,7 +43,7 @@ def find(
     keys = [record.key for record in m.choice.records(slot)]
     out: Out = []
     for key in keys:
-        out += m.older_versions.request(key, m.tasks.now)
+        out += m.older_versions.request_missing_records(key, m.tasks.now)
     if out:
         yield Pause(out, m.tasks.now)
     while any(m.older_versions.is_pending(key, sequence) for key in keys) and m.tasks.now < deadline:
@@ -75,13 +75,13 @@ def _recall_from_trash(m: Machines, slot: Slot, query: HistoryWanted, deadline: 
 def _survey_trash(m: Machines, query: HistoryWanted, deadline: float) -> Task[Survey]:
     """Send the members a query about their trash, and return the answers that arrive in time."""
     deadline = min(deadline, m.tasks.now + QUERY_TIMEOUT)
-    survey, out = m.recall.begin(query, m.tasks.now)
+    survey, out = m.trash_queries.begin(query, m.tasks.now)
     try:
         yield Pause(out, m.tasks.now)
-        while not m.recall.is_answered(survey) and m.tasks.now < deadline:
+        while not m.trash_queries.is_answered(survey) and m.tasks.now < deadline:
             yield Pause([], deadline)
     finally:
-        m.recall.end(survey)
+        m.trash_queries.end(survey)
     return survey
 
 
@@ -104,7 +104,7 @@ def ended_versions(m: Machines, slot: Slot, deadline: float) -> Task[list[KeptVe
     ended = []
     for row, holders in survey.rows.values():
         key = ArtifactKey(slot.kind, row.origin, row.name)
-        if row.sequence in m.older_records.sequences(key):
+        if row.sequence in m.older_records.fetchable_sequences(key):
             ended.append(KeptVersion(key, row.sequence, row.size, row.published_at, row.ended_at, [*holders]))
     return ended
 
@@ -208,7 +208,7 @@ def fetch(m: Machines, record: Record) -> tuple[str, Out]:
     out: Out = []
     if record == newest and not has_ended:
         out += request_download(m, record)
-    elif not refusal or record in m.versions.held(record.key):
+    elif not refusal or record in m.versions.claimed_versions(record.key):
         out += m.fetching.claim(record)
         out += m.older_versions.fetch(record, m.tasks.now)
     return refusal, out
@@ -243,10 +243,10 @@ def wait_for_version(m: Machines, ticket: int, request: WaitRequest) -> Task[Arr
                 yield Pause(out, m.tasks.now)
             if is_on_shared_disk(m, record):
                 return Arrived(record)
-            if record in m.versions.held(record.key):
+            if record in m.versions.claimed_versions(record.key):
                 is_usable = yield from is_intact(m, ticket, record, deadline)
                 # The copy may have been removed during the check.
-                if is_usable and record in m.versions.held(record.key):
+                if is_usable and record in m.versions.claimed_versions(record.key):
                     return Arrived(record)
         now = m.tasks.now
         if now >= deadline:

@@ -77,7 +77,7 @@ def _wait_for_routine_records(m: Machines, slot: Slot, deadline: float) -> Task[
 
 def request_download(m: Machines, record: Record) -> Out:
     """Request this version of an artifact, or a later one. Idempotent."""
-    if m.demand.is_asked(record):
+    if m.demand.is_requested(record):
         return m.fetching.claim(record)
     _code, out = m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)
     return out
@@ -203,7 +203,7 @@ def _is_refused(m: Machines, record: Record | None) -> bool:
     """Return whether this node's rules keep a version out, so that waiting is pointless."""
     if record is None:
         return False
-    verdict = m.wants.wanting_of(m.me, record, asked=True)
+    verdict = m.wants.verdict_for(m.me, record, asked=True)
     return isinstance(verdict, No) and verdict.code != "storage_group"
 
 

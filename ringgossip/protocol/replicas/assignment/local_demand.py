@@ -68,7 +68,7 @@ class LocalDemand:
 
     # --- requests -----------------------------------------------------------------------------------
 
-    def ask(self, key: ArtifactKey, sequence: int, priority: str = "normal") -> None:
+    def request(self, key: ArtifactKey, sequence: int, priority: str = "normal") -> None:
         """Record a request for this version or a later one; it is wanted until we hold one."""
         earlier = self._requests.get(key)
         if earlier is not None:
@@ -88,11 +88,11 @@ class LocalDemand:
         self._requests.pop(key, None)
         self._despite_keep.pop(key, None)
 
-    def asked(self) -> dict[ArtifactKey, VersionRequest]:
+    def requests(self) -> dict[ArtifactKey, VersionRequest]:
         """Return the request for each artifact that has one."""
         return dict(self._requests)
 
-    def is_asked(self, record: Record) -> bool:
+    def is_requested(self, record: Record) -> bool:
         """Return whether this version is wanted because it was requested."""
         request = self._requests.get(record.key)
         if request is None:
@@ -178,7 +178,7 @@ class LocalDemand:
 
     def urgency(self, record: Record, holders: Iterable[PeerId], now: float) -> float:
         """Return a version's drain urgency, rounded so that the age factor rarely changes it."""
-        least_urgent = self._rules.weights.urgency(record, holders, now)
+        least_urgent = self._rules.weights.least_urgent_holder(record, holders, now)
         if least_urgent is None:
             return 1.0
         _, weight = least_urgent

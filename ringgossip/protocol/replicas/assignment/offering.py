@@ -18,9 +18,9 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Draw, Out
 from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.census import selects
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.wanting import selects
 from ringgossip.protocol.policy.weights import push_weight, sample
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.holdings.placement import Placement
@@ -146,12 +146,12 @@ class Offering:
     def offer_to_skipped(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the nodes that repair skips, because a caller waits for `copies`.
 
-        Repair skips the chosen spots (`Placement.skips_spots`), and the nodes that would replace an offline holder that
-        is expected back. Only as many get an offer as the other chosen holders fall short of `copies`. Peers
-        in `tried` get none, and those that get one are added to it.
+        Repair skips the chosen spots (`Placement.skips_spots`), and the nodes that would replace an offline
+        holder that is expected back. Only as many get an offer as the other chosen holders fall short of
+        `copies`. Peers in `tried` get none, and those that get one are added to it.
         """
         chosen = self._wants.holders_without_waiting(record)
-        alive = self._placement.living(member.peer for member in chosen if member.peer != self._me)
+        alive = self._placement.live_peers(member.peer for member in chosen if member.peer != self._me)
         pullers = self._wants.pullers(record)
         untried = (peer for peer in alive if peer not in tried)
         skipped = [
@@ -165,7 +165,7 @@ class Offering:
             out += self.offer_to(peer, record, insist=True)
         return out
 
-    def had_no_room(self, key: ArtifactKey, peer: PeerId) -> None:
+    def on_offer_declined_for_size(self, key: ArtifactKey, peer: PeerId) -> None:
         """Note that a peer declined an offer for its size, so that others get the next ones."""
         put_newest(self._declined, (key, peer), None, _MAX_DECLINED)
 
@@ -197,9 +197,9 @@ class Offering:
         holders = [
             peer
             for peer in self._placement.holders(record)
-            if peer in alive or self._rules.is_remembered(peer)
+            if peer in alive or self._rules.is_in_grace_period(peer)
         ]
-        holders += self._wants.awaited(record)
+        holders += self._wants.awaited_holders(record)
         return any(member.is_outside(zone) for member in self._placement.known_members(holders))
 
     def offer_outside(self, record: Record, insist: bool) -> Out:
@@ -214,7 +214,7 @@ class Offering:
         peer = receivers[self._rng.getrandbits(_DRAW_BITS) % len(receivers)]
         return self.offer_to(peer, record, insist=peer not in chosen)
 
-    def successors(self, record: Record) -> list[PeerId]:
+    def successors_outside_zone(self, record: Record) -> list[PeerId]:
         """Return the lasting nodes that could take over our copy if it is the last outside the author's zone.
 
         The chosen holders come first.
@@ -223,7 +223,7 @@ class Offering:
         copies = self._rules.settings.copies_of(record.kind)
         if not me.zone or not copies or self._catalog.is_unlisted(record.key):
             return []
-        others = self._placement.staying(self._placement.confirmed(record))
+        others = self._placement.staying_members(self._placement.other_holders(record))
         author_zone = self._placement.author_zone(record, others)
         if not me.is_outside(author_zone):
             return []
@@ -231,7 +231,7 @@ class Offering:
             is_as_durable_as_ours = me.ephemeral or not holder.ephemeral
             if is_as_durable_as_ours and holder.is_outside(author_zone):
                 return []
-        lasting = self._placement.staying(
+        lasting = self._placement.staying_members(
             member.peer for member in self._placement.receivers(record) if not member.ephemeral
         )
         chosen = self._wants.pullers(record)

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from ringgossip.content.record import Record
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out, Rescanned, WantChanged
-from ringgossip.protocol.policy.wanting import (
+from ringgossip.protocol.policy.census import (
     refusal_code,
 )
 
@@ -57,7 +57,7 @@ class Rescanner:
             if self._versions.visible(record.key) is not None:
                 out.append(Rescanned(record))
             if self._needs_verdict(record):
-                verdict = self._wants.wanting(record)
+                verdict = self._wants.our_verdict(record)
                 out.append(WantChanged(record, bool(verdict), refusal_code(verdict)))
         return out
 
@@ -69,19 +69,19 @@ class Rescanner:
             return ()
         affected = list(self._unplaced)
         for peer in self._queue.changed_members:
-            affected += self._placement.keys_of(peer)
+            affected += self._placement.key_hashes_of(peer)
         return affected
 
     def _needs_verdict(self, record: Record) -> bool:
         """Return whether a verdict could change anything. This check is far cheaper than the verdict."""
         if self._transfer.wanted(record.key) is not None:
             return True  # Its download may have to stop.
-        if self._placement.current(record) is None:
+        if self._placement.current_version(record) is None:
             return False  # It is lost. `redundancy/lost_versions.py` has it downloaded when a holder returns.
         visible = self._versions.visible(record.key)
         if not self._demand.is_backup_copy(record):
             return visible != record  # It is for our own use, so we keep it once we have it.
-        if visible is not None or self._demand.is_asked(record):
+        if visible is not None or self._demand.is_requested(record):
             return True
         if self._rules.settings.want_filters or self._rules.storage_group is not None:
             return True

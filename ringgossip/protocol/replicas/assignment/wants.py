@@ -1,8 +1,9 @@
 """Decide which members should download a version, and whether this node does so now.
 
-The census (`policy/wanting.py`) chooses holders from node metadata. This module tells it who has a copy
+The census (`policy/census.py`) chooses holders from node metadata. This module tells it who has a copy
 already, and which absent holders are expected back. All peers know that, so they agree on the result
-(`wanting_of`). For this node, `wanting` adds what only it knows: its users' requests, `keep:` and its disk.
+(`verdict_for`). For this node, `our_verdict` adds what only it knows: its users' requests, `keep:` and its
+disk.
 
 Kinds that our role wants are pulled immediately. Artifacts that we were chosen to hold wait until membership
 is stable: a node that has just started sees no peers, and would choose itself for everything.
@@ -16,6 +17,12 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.census import (
+    Wanted,
+    first_match,
+    refusal_code,
+    wanted_by_filter,
+)
 from ringgossip.protocol.policy.eligibility import (
     CODES,
     Candidate,
@@ -24,12 +31,6 @@ from ringgossip.protocol.policy.eligibility import (
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import OVERDUE, Rules
-from ringgossip.protocol.policy.wanting import (
-    Wanted,
-    by_filter,
-    first_match,
-    refusal_code,
-)
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.inventory import Versions
@@ -75,36 +76,38 @@ class Wants:
 
     # --- any member ---------------------------------------------------------------------------------
 
-    def holders(self, record: Record) -> list[Candidate]:
+    def chosen_holders(self, record: Record) -> list[Candidate]:
         """Return the members that pull a version without being asked to."""
         census = self._rules.census_of(record)
         incumbents = self._placement.incumbents(record)
-        return census.holders(record.key.hash, record.origin, incumbents, self.awaited(record))
+        return census.holders(record.key.hash, record.origin, incumbents, self.awaited_holders(record))
 
     def holders_without_waiting(self, record: Record) -> list[Candidate]:
-        """Like `holders`, as if no absent holder were expected back."""
+        """Like `chosen_holders`, as if no absent holder were expected back."""
         census = self._rules.census_of(record)
         return census.holders(record.key.hash, record.origin, self._placement.incumbents(record))
 
     def pullers(self, record: Record) -> list[PeerId]:
-        """Return the ids of `holders`."""
-        return [candidate.peer for candidate in self.holders(record)]
+        """Return the ids of `chosen_holders`."""
+        return [candidate.peer for candidate in self.chosen_holders(record)]
 
-    def awaited(self, record: Record) -> list[PeerId]:
+    def awaited_holders(self, record: Record) -> list[PeerId]:
         """Return the absent holders of an artifact that are expected back, and so are not replaced yet."""
-        current = self._placement.current(record)
-        return self._absent_holders.holders(current or record)
+        current = self._placement.current_version(record)
+        return self._absent_holders.awaited_holders(current or record)
 
     def awaited_copies(self, record: Record) -> int:
-        """Return the number of awaited holders that `Placement.copies` leaves out.
+        """Return the number of awaited holders that `Placement.copy_count` leaves out.
 
         An *awaited* holder is offline but expected back, as in a reboot, so its copy is not replaced yet.
-        `Placement.copies` counts it only during a grace period (`is_remembered`).
+        `Placement.copy_count` counts it only during a grace period (`Rules.is_in_grace_period`).
         """
-        uncounted = [peer for peer in self.awaited(record) if not self._rules.is_remembered(peer)]
+        uncounted = [
+            peer for peer in self.awaited_holders(record) if not self._rules.is_in_grace_period(peer)
+        ]
         return len(uncounted)
 
-    def wanting_of(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
+    def verdict_for(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
         """Return why a member wants a version, or why not, using only what all peers know."""
         unlisted = self._catalog.unlisted(record)
         if unlisted:
@@ -114,17 +117,17 @@ class Wants:
             return No("status", "it is not a known member")
         if member.state is MemberState.LEFT:
             return No("status", f"{member.name} has left")
-        if not member.is_live and not self._rules.is_remembered(peer):
+        if not member.is_live and not self._rules.is_in_grace_period(peer):
             return No("status", f"{member.name} is lost")
 
         census = self._rules.census_of(record, peer)
         incumbents = self._placement.incumbents(record)
-        verdict = census.wanting(
-            peer, record.key.hash, record.origin, asked, incumbents, self.awaited(record)
+        verdict = census.verdict_for(
+            peer, record.key.hash, record.origin, asked, incumbents, self.awaited_holders(record)
         )
         if isinstance(verdict, No):
             if verdict.code == "not_wanted" and self._rules.is_outranked_for(peer, record):
-                winner = self._rules.ranking.leading(record)[0]
+                winner = self._rules.ranking.leading_versions(record)[0]
                 return No("not_wanted", f"the version of {winner.origin} outranks it, so {verdict.sentence}")
         elif _is_chosen_as_holder(verdict) and self._placement.is_spared(peer, record):
             return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
@@ -132,16 +135,16 @@ class Wants:
 
     # --- this node ----------------------------------------------------------------------------------
 
-    def wanting(self, record: Record) -> Wanted | Verdict:
+    def our_verdict(self, record: Record) -> Wanted | Verdict:
         """Return why we want a version, or why not."""
-        asked = self._demand.is_asked(record)
+        asked = self._demand.is_requested(record)
         if not asked:
             if not self._catalog.unlisted(record) and self._is_beyond_keep(record):
                 return No("evicted", f"{self._name}: {CODES['evicted']}")
             if self._rules.is_overdue(record) and self._lacks(record):
                 return No("expired", f"{self._name}: {OVERDUE}")
 
-        verdict = self.wanting_of(self._me, record, asked)
+        verdict = self.verdict_for(self._me, record, asked)
         if refusal_code(verdict) == "storage_group" and self._is_unreadable(record, asked):
             verdict = self._wanting_without_shared_disk(record, asked)
             if isinstance(verdict, Wanted):
@@ -156,7 +159,7 @@ class Wants:
         if refusal_code(verdict) == "not_wanted" and not self._rules.is_outranked_for(self._me, record):
             matched = first_match(self._rules.settings.want_filters, record)
             if matched is not None:
-                return by_filter(self._name, matched)
+                return wanted_by_filter(self._name, matched)
         return verdict
 
     def _wanting_without_shared_disk(self, record: Record, asked: bool) -> Wanted | Verdict:
@@ -164,17 +167,17 @@ class Wants:
         if asked:
             return Wanted("asked", f"{self._name} asked for it, and cannot read it on its shared disk")
         census = self._rules.census_without_shared_disk(record)
-        verdict = census.wanting(self._me, record.key.hash, record.origin)
+        verdict = census.verdict_for(self._me, record.key.hash, record.origin)
         if isinstance(verdict, Wanted):
             return replace(verdict, sentence=f"{verdict.sentence}, and cannot read it on its shared disk")
         return verdict
 
-    def awaits(self, record: Record) -> bool:
+    def wants_now_or_later(self, record: Record) -> bool:
         """Return whether we want a version, or will once our disk has room and this node is ready.
 
         The other files of its save wait for it then. A full disk must not let the small ones go ahead.
         """
-        verdict = self.wanting(record)
+        verdict = self.our_verdict(record)
         is_postponed = refusal_code(verdict) in ("disk", "status")
         if is_postponed:
             return self._rules.takes(record)
@@ -182,7 +185,7 @@ class Wants:
 
     def wants_now(self, record: Record, now: float) -> bool:
         """Return whether to pull now. If membership has to settle first, judge the version again then."""
-        verdict = self.wanting(record)
+        verdict = self.our_verdict(record)
         is_settling = now < self._rules.rescans.settled_at
         if is_settling and self._depends_on_members(verdict):
             self._rules.reconsider(record, now)
@@ -203,7 +206,7 @@ class Wants:
 
     # --- keep: --------------------------------------------------------------------------------------
 
-    def copies_fall_short(self, record: Record) -> Out:
+    def want_despite_keep(self, record: Record) -> Out:
         """Want an under-replicated version even though `keep:` evicted it, or would evict it."""
         if self._would_evict(record):
             self._demand.exempt_from_keep(record)

@@ -7,8 +7,8 @@ only the deleted rows, which frees the other 99 %.
 1. `begin` chooses a predecessor and its *successor*: the next later version on this node. Each holder makes
    its own extract, because holders have different successors.
 2. The caller copies the rows that the successor lacks, verifies and syncs them, and publishes them.
-3. `succeeded` proposes to remove the predecessor. `Guard`, which checks every removal, requires that the
-   successor and the extract are still here.
+3. `on_job_succeeded` proposes to remove the predecessor. `Guard`, which checks every removal, requires that
+   the successor and the extract are still here.
 
 A job's progress is not stored. After a crash the predecessor is still there, and the job starts again with
 the same name for its extract.
@@ -115,7 +115,7 @@ class Extraction:
         newest = self._catalog.get(record.key)
         if newest is None:
             return False
-        if self._context.endings.ended(record) or self._catalog.unlisted(record):
+        if self._context.endings.end_reason(record) or self._catalog.unlisted(record):
             return False  # An extract would list its games again.
         if record.sequence >= newest.sequence or descent(record, newest) is Descent.FORKED:
             return False  # The author was restored from a backup, and has yet to learn of this version.
@@ -169,7 +169,9 @@ class Extraction:
         ]
 
     def begin(self, has_file: Callable[[Record], bool], reserved: int, now: float) -> ExtractJob | None:
-        """Start the next job and return it, or None. The caller then calls `succeeded` or `failed`.
+        """Start the next job and return it, or None.
+
+        The caller then calls `on_job_succeeded` or `on_job_failed`.
 
         The free space decides which predecessors are considered:
 
@@ -284,7 +286,7 @@ class Extraction:
 
     # --- results ----------------------------------------------------------------------------------
 
-    def succeeded(self, job: ExtractJob, extract: Record | None, now: float) -> Out:
+    def on_job_succeeded(self, job: ExtractJob, extract: Record | None, now: float) -> Out:
         """Finish a job, and return the removal of its predecessor if that is still safe.
 
         `extract` is the published extract; None if the successor lacks no row. The predecessor stays if the
@@ -307,12 +309,12 @@ class Extraction:
             # The guard would accept a later version instead, but the extract completes only this one.
             obstacle = Unmet.NOT_CONTAINED
         if obstacle:
-            self.failed(job, obstacle_text(obstacle), now, is_final=False)
+            self.on_job_failed(job, obstacle_text(obstacle), now, is_final=False)
             return []
         self._versions.release(job.successor)
         return [removal]
 
-    def failed(self, job: ExtractJob, reason: str, now: float, *, is_final: bool) -> None:
+    def on_job_failed(self, job: ExtractJob, reason: str, now: float, *, is_final: bool) -> None:
         """Finish a job whose predecessor has to stay, and retry it with exponential backoff.
 
         With `is_final`, it is retried only after a restart, or once `_successor_grew` is true.
@@ -342,7 +344,7 @@ class Extraction:
 
     # --- the end of an extract --------------------------------------------------------------------
 
-    def end_outdated(self, now: float) -> Out:
+    def end_outdated_extracts(self, now: float) -> Out:
         """Withdraw or expire each extract of ours if the version that it was made from has ended.
 
         An extract thus lasts as long as its predecessor would have. This scans all our copies.
@@ -353,7 +355,7 @@ class Extraction:
         for record in self._versions.all_visible():
             if record.origin != self._context.name:
                 continue
-            ending = self._context.endings.source_ended(record)
+            ending = self._context.endings.source_end_reason(record)
             if ending:
                 has_expired = ending is Unlisted.EXPIRED
                 out += self._end(record, Life(expired=has_expired), now)

@@ -124,7 +124,7 @@ class HiddenDeletions:
         self._hand_over = hand_over
         self._databases: dict[ArtifactKey, _Database] = {}
 
-    def finalising(self, record: Record) -> Finalise:
+    def finalise_download(self, record: Record) -> Finalise:
         """Return the effect that installs the complete download `record`.
 
         First decide whether the visible version stays as a predecessor; a failed install takes that back.
@@ -133,10 +133,10 @@ class HiddenDeletions:
         visible = self._versions.visible(record.key)
         if visible is None:
             self._replace_damaged(record)
-        elif deleted_between(visible, record) and not self._versions.keeps_visible(record):
+        elif deleted_between(visible, record) and not self._versions.keeps_visible_as_predecessor(record):
             self._keep_if_needed(visible, record)
         self._update_gaps(visible, record)
-        return self._versions.finalising(record)
+        return self._versions.finalise_effect(record)
 
     def _update_gaps(self, visible: Record | None, arrived: Record) -> None:
         """Note the gap that a download opens, or else narrow the gaps into which it falls."""
@@ -150,7 +150,7 @@ class HiddenDeletions:
                 remaining += _remaining_gaps(gap, arrived)
             database.gaps = remaining
 
-    def persisting(self, record: Record) -> Out:
+    def persist_own_version(self, record: Record) -> Out:
         """Return the effects that store our own new version `record`.
 
         If games were deleted since the visible version, first decide whether that stays as a predecessor.
@@ -161,7 +161,7 @@ class HiddenDeletions:
         out: Out = []
         if deleted_between(visible, record):
             out += self._keep_unsent(visible, record)
-        out.append(Persist(record, keep_predecessor=self._versions.is_to_keep(visible)))
+        out.append(Persist(record, keep_predecessor=self._versions.is_kept_when_superseded(visible)))
         return out
 
     def _keep_unsent(self, visible: Record, record: Record) -> Out:
@@ -173,7 +173,7 @@ class HiddenDeletions:
         # Every version from the sequence `deleted_since` up to `visible` has all the deleted games.
         if self._unsent_versions.is_sent(record.key, record.life.deleted_since):
             return []  # Another node has received one of those versions, and keeps the games.
-        if self._versions.keeps_visible(record):
+        if self._versions.keeps_visible_as_predecessor(record):
             return self._hand_over(visible)
         is_covered = self._rely_on_predecessor(visible, record)
         if is_covered:
@@ -197,7 +197,7 @@ class HiddenDeletions:
         """
         if descent(offered, newest).is_separate:
             return ""  # This is no clean-up: the offer is of an earlier file with the same name.
-        if not _may_add_games(offered, [*self._versions.held(offered.key), newest]):
+        if not _may_add_games(offered, [*self._versions.claimed_versions(offered.key), newest]):
             return "not_wanted"
         obstacle = self._obstacle_to_offer(offered)
         if obstacle is not None:
@@ -208,7 +208,7 @@ class HiddenDeletions:
 
     def _obstacle_to_offer(self, offered: Record) -> _Obstacle | None:
         """Return why we have no room for another holder's predecessor; None if we have."""
-        if self._quotas.is_short(offered):
+        if self._quotas.lacks_room(offered):
             return _OVER_QUOTA
         if not self._rules.fits(offered.kind, offered.size + self._headroom(offered)):
             return self._no_room_obstacle(offered)
@@ -221,7 +221,7 @@ class HiddenDeletions:
         if database.not_kept.record == record:
             database.not_kept = None
 
-    def losing(self, record: Record) -> None:
+    def on_copy_damaged(self, record: Record) -> None:
         """Remember a visible database that is damaged, so that the next download can be compared with it.
 
         Call this before the copy is removed from the inventory.
@@ -285,7 +285,7 @@ class HiddenDeletions:
             max_wasted = _MAX_WASTED_SMALL_COPIES
         if self._extraction.wasted_copies(record) >= max_wasted:
             return _TOO_OFTEN
-        if self._quotas.is_short(visible):
+        if self._quotas.lacks_room(visible):
             return _OVER_QUOTA
         if not self._has_room(database, visible, record):
             return self._no_room_obstacle(record)
@@ -336,7 +336,7 @@ class HiddenDeletions:
             return int(_HEADROOM * (disk.used + disk.free))
         return 0
 
-    def rejected(self, record: Record) -> None:
+    def on_download_rejected(self, record: Record) -> None:
         """Undo the decision about the visible version, because the store could not install `record`."""
         visible = self._versions.visible(record.key)
         if visible is None:

@@ -74,7 +74,7 @@ class RedundantPredecessors:
         self._now = context.started_at
         self._due = context.started_at + INTERVAL
 
-    def kept(self) -> list[tuple[Record, Stays]]:
+    def kept_with_reasons(self) -> list[tuple[Record, Stays]]:
         """Return the kept predecessors of databases, and offloaded files, each with why it stays."""
         reasons = self._stays | self._claimed
         kept = []
@@ -96,7 +96,7 @@ class RedundantPredecessors:
             return []
         return self._advance_round(_NO_RESULT, now)
 
-    def compared(self, missing: GameId | None, problem: str, now: float) -> Out:
+    def on_games_compared(self, missing: GameId | None, problem: str, now: float) -> Out:
         """Handle the result of `CompareGames`, and take the round's next step.
 
         `missing` is a game that the other versions lack, `()` if they lack none, or None without a result.

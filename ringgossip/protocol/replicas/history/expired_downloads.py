@@ -41,7 +41,7 @@ class ExpiredDownloads:
         self._finishing: dict[Record, None] = {}  # expired versions whose downloads may finish
         self._due = NEVER
 
-    def ended(self, key: ArtifactKey, now: float) -> Out:
+    def on_artifact_ended(self, key: ArtifactKey, now: float) -> Out:
         """Stop the download of an artifact that is no longer listed, unless it may finish.
 
         `step-100` expires while we download it, and the download continues. If `step-200` expires too before

@@ -93,7 +93,7 @@ class Expiry:
             if record.expires_at > self._catalog.expired_until:
                 self._deadlines.set(_timer_of(record), record.expires_at)
 
-    def admitted(self, record: Record, now: float) -> Out:
+    def on_record_admitted(self, record: Record, now: float) -> Out:
         """Schedule a new record. Call this before asking whether it is listed: it may be expired already."""
         timer = _timer_of(record)
         self._deadlines.cancel(timer)
@@ -107,7 +107,7 @@ class Expiry:
         self._advance_at = min(self._advance_at, now + seconds_left)
         return out
 
-    def check(self, record: Record, now: float) -> None:
+    def schedule_sweep_for(self, record: Record, now: float) -> None:
         """Schedule a sweep if this artifact has expired, or may replace an expired checkpoint.
 
         A slow node keeps the expired `step-100` while it has no later one. When `step-200` arrives, it can
@@ -123,7 +123,7 @@ class Expiry:
             delay = _SWEEP_DELAY
         self._sweep_at = min(self._sweep_at, now + delay)
 
-    def clock_changed(self, now: float) -> Out:
+    def on_clock_changed(self, now: float) -> Out:
         """Advance the horizon after a reading of our clock or of another member's."""
         if self._sweep_after_exchange and self._caught_up():
             self._sweep_after_exchange = False
@@ -169,7 +169,7 @@ class Expiry:
         self._persisted_horizon = 0  # The lower horizon must replace the stored one.
         out = self._persist_horizon(self._catalog.expired_until)
         self._schedule_all()
-        self._rules.members_changed(now)  # Decide again which records we want.
+        self._rules.on_members_changed(now)  # Decide again which records we want.
         return out
 
     def _presume_expired(self, until: float, now: float) -> None:
@@ -180,7 +180,7 @@ class Expiry:
         before = self._rules.overdue_until
         self._rules.overdue_until = until
         if until < before and self._deadlines.next() <= before:
-            self._rules.members_changed(now)
+            self._rules.on_members_changed(now)
 
     def _persist_horizon(self, needed: int) -> Out:
         """Return the effect that stores the horizon, unless the stored one has reached `needed`."""
@@ -255,7 +255,7 @@ class Expiry:
             out += self._advance_horizon(now)
         if now >= self._sweep_at:
             for removal in self._sweep(now):
-                out += self._undo.expire(removal, now)
+                out += self._undo.remove_or_set_aside(removal, now)
         return out
 
     def _sweep(self, now: float) -> list[RemoveCopy]:
@@ -288,7 +288,7 @@ class Expiry:
             self._full_scan_at = now + rest_after(self._inventory.count())
             held = self._inventory.versions()
         else:
-            held = [record for key in self._to_sweep for record in self._versions.claims(key)]
+            held = [record for key in self._to_sweep for record in self._versions.held_with_claims(key)]
         expired = [record for record in held if self._is_expired(record.key)]
         self._to_sweep = dict.fromkeys(record.key for record in expired)
         return expired

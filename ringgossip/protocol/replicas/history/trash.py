@@ -123,7 +123,7 @@ class Trash:
             return 0  # We could not notice that the volume is filling up.
         return min(_MAX_BYTES, int(_DISK_SHARE * (disk.used + disk.free)))
 
-    def as_free(self, disk: DiskUse | None) -> DiskUse | None:
+    def disk_without_trash(self, disk: DiskUse | None) -> DiskUse | None:
         """Return a reading of the disk in which the trash counts as free space."""
         if disk is None:
             return None
@@ -140,7 +140,9 @@ class Trash:
             return self._ended_at[record]
         # We have restarted since, or got it only afterwards.
         newest = self._catalog.get(record.key) or record
-        later = [held for held in self._versions.claims(record.key) if held.sequence > record.sequence]
+        later = [
+            held for held in self._versions.held_with_claims(record.key) if held.sequence > record.sequence
+        ]
         later.append(self._catalog.history_terms(newest))
         return min(version.life.published_at for version in later)
 
@@ -160,7 +162,7 @@ class Trash:
             return False
         if record in self._save_of:
             return True  # It was recalled.
-        held = self._versions.claims(record.key)
+        held = self._versions.held_with_claims(record.key)
         if any(other.root == record.root and other.sequence > record.sequence for other in held):
             return False  # A pin or a rollback has published the same content as a later version.
         if newest.life.renamed and newest.root == record.root:
@@ -222,7 +224,7 @@ class Trash:
         self.size -= record.size
         return [flag_rows.store_trashed(record.key, record.sequence, ended_at=0)]  # 0 deletes the row.
 
-    def arrived(self, record: Record, now: float) -> Out:
+    def on_version_completed(self, record: Record, now: float) -> Out:
         """Handle a version that is now complete here: take it, or one with its content, out of the trash.
 
         Also schedule a check, because the new version leaves the trash less room under `keep:` and `quota:`.
@@ -250,7 +252,7 @@ class Trash:
         put_newest(self._ended_at, duplicate, ended_at, MAX_FILES)
         return out
 
-    def superseded(self, newest: Record, before: Record | None) -> Out:
+    def on_record_superseded(self, newest: Record, before: Record | None) -> Out:
         """Handle the catalog replacing `before` by `newest`, which is a new version or the end of the name.
 
         Note when our copy ceased to be current, and delete the artifact's versions in the trash that may no
@@ -285,14 +287,14 @@ class Trash:
         if our_copy not in self._ended_at:
             put_newest(self._ended_at, our_copy, change.life.published_at, MAX_FILES)
 
-    def disk_measured(self, disk: DiskUse | None, now: float) -> None:
+    def on_disk_measured(self, disk: DiskUse | None, now: float) -> None:
         """Handle a new reading of the disk."""
         self._disk = disk
         self._size_at_reading = self.size
         if self._saves and self.size > self._room_on_disk():
             self._due = now
 
-    def limits_changed(self, now: float) -> None:
+    def on_limits_changed(self, now: float) -> None:
         """Check soon, because of a reload, or because a download has found no room."""
         if self._saves:
             self._due = min(self._due, now + _DELAY)
@@ -368,7 +370,7 @@ class Trash:
         current = None
         if not self._catalog.is_unlisted(key):
             current = self._catalog.get(key)
-        for record in (*self.records(key), *self._versions.claims(key)):
+        for record in (*self.records(key), *self._versions.held_with_claims(key)):
             ms_apart = abs(self.ended_at(record) - save.ended_at)
             if ms_apart <= ENDED_TOGETHER and record != current:
                 yield record
@@ -442,7 +444,7 @@ class Trash:
         authors: dict[tuple[Account, int], set[str]] = {}  # by account and its room
         sample_by_author = {save.sample.origin: save.sample for save in self._saves}
         for record in sample_by_author.values():
-            for account_and_room in self._context.transfer.quotas.room(record):
+            for account_and_room in self._context.transfer.quotas.room_by_account(record):
                 authors.setdefault(account_and_room, set()).add(record.origin)
         for (_, room), origins in authors.items():
             yield Limit("`quota:` leaves no room for it", room, partial(_charge_of_authors, origins))

@@ -113,9 +113,9 @@ class TrashQueries:
     def is_answered(self, survey: Survey) -> bool:
         """Return whether every queried member has answered, died, or lost its link to us."""
         linked = [peer for peer in survey.awaited if self._context.dialing.linked(peer)]
-        return not self._context.placement.living(linked)
+        return not self._context.placement.live_peers(linked)
 
-    def listed(self, answer: HistoryList, sender: PeerId) -> Out:
+    def on_history_list(self, answer: HistoryList, sender: PeerId) -> Out:
         """Add one part of a member's answer to its survey. Late and unrequested answers are ignored."""
         survey = self._surveys.get(answer.request)
         if survey is not None and sender in survey.awaited:
@@ -130,7 +130,7 @@ class TrashQueries:
 
     # --- answering --------------------------------------------------------------------------------
 
-    def answer(self, query: HistoryWanted, sender: PeerId, now: float) -> Out:
+    def on_history_wanted(self, query: HistoryWanted, sender: PeerId, now: float) -> Out:
         """Return the messages that answer a member's query; none while it is over its rate limit.
 
         Recalled versions are announced first. So when the answer arrives, the member knows that we hold them.
@@ -195,7 +195,11 @@ class TrashQueries:
         """
         held: Iterable[Record]
         if query.name:
-            held = (record for key in self._matching_keys(query) for record in self._versions.claims(key))
+            held = (
+                record
+                for key in self._matching_keys(query)
+                for record in self._versions.held_with_claims(key)
+            )
         else:
             held = self._context.inventory.versions()
         for record in held:
@@ -230,8 +234,8 @@ class TrashQueries:
             ]
         out: Out = []
         for record in _selected_by_recall(query, records):
-            self._versions.recall(record, now)
-            out += self._context.replica_map.held(record, [requester], now)
+            self._versions.hold_from_trash(record, now)
+            out += self._context.replica_map.on_copy_added(record, [requester], now)
         if is_remote:
             # Another member may have recalled the version a moment ago, and its announcement is still queued.
             out += self._context.replica_map.catch_up(requester)

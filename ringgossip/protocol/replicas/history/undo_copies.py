@@ -94,7 +94,7 @@ class UndoCopies:
             if self._versions.visible(key) is not None:
                 self._endings.set_aside[key] = end
         if self.copies():
-            self.changed(self._context.started_at)
+            self.schedule_check(self._context.started_at)
 
     def copies(self) -> list[Record]:
         """Return all undo copies: the overwritten versions, and the deleted files that are set aside."""
@@ -108,7 +108,7 @@ class UndoCopies:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def expire(self, removal: RemoveCopy, now: float) -> Out:
+    def remove_or_set_aside(self, removal: RemoveCopy, now: float) -> Out:
         """Carry out an expiry that the guard allows: remove the copy, or set it aside.
 
         A trainer deletes `step-100.pth` from its mirror. Our copy is set aside: it disappears from delivery
@@ -127,7 +127,7 @@ class UndoCopies:
         # A pledge is our promise to another node, such as a draining trainer, to keep a copy for ten minutes.
         # If it stayed in force, the checkpoints that this trainer deletes would pile up here.
         self._guard.end_pledge(record)
-        self.changed(now)
+        self.schedule_check(now)
         return [
             flag_rows.store_set_aside(record.key, end.sequence),
             Tell(ArtifactSetAside(record.key.text, record.sequence)),
@@ -164,11 +164,11 @@ class UndoCopies:
         del self._endings.set_aside[key]
         return [flag_rows.store_set_aside(key, sequence=0)]  # 0 deletes the row.
 
-    def changed(self, now: float) -> None:
+    def schedule_check(self, now: float) -> None:
         """Schedule a check, because there may be a new undo copy."""
         self._due = min(self._due, now + _DELAY)
 
-    def disk_measured(self, now: float) -> None:
+    def on_disk_measured(self, now: float) -> None:
         """Handle a new reading of the disk: check at once if the undo copies are now in the way."""
         self._freed = 0
         if self._due == NEVER:
@@ -209,7 +209,7 @@ class UndoCopies:
             if has_removed_precaution and record not in precautions:
                 # Removing the precautions may be enough, but `keep:` and `quota:` show that only at the next
                 # check. Spare the more valuable copies until then.
-                self.changed(now)
+                self.schedule_check(now)
                 break
             reason = self._reason_to_remove(record, findings, releasable)
             if reason is None:
@@ -232,7 +232,7 @@ class UndoCopies:
             return "the time to undo its replacement has passed"
         if self._guard.has_later_step_back(record):
             return "other nodes have saved this name since"
-        if record.kind in findings.kinds_beyond_keep or self._context.transfer.quotas.is_short(record):
+        if record.kind in findings.kinds_beyond_keep or self._context.transfer.quotas.lacks_room(record):
             return "`keep:` or `quota:` leaves no room for it"
         needed = max(_COPIES_OF_NEXT_SAVE * record.size, findings.largest_failed_download)
         if self._is_disk_short(needed, releasable):
@@ -317,7 +317,7 @@ class UndoCopies:
         kinds = limited_kinds & {record.kind for record in copies}
         if not kinds:
             return set()
-        held = dict.fromkeys((*self._versions.all_visible(), *self._versions.kept(), *copies))
+        held = dict.fromkeys((*self._versions.all_visible(), *self._versions.kept_older_versions(), *copies))
         staying = [record for record in held if record not in displaced]
         return {kind for kind in kinds if self._keep.is_exceeded_by(kind, staying)}
 

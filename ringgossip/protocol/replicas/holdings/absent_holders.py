@@ -112,7 +112,7 @@ class AbsentHolders:
 
     # --- queries ----------------------------------------------------------------------------------
 
-    def holders(self, record: Record) -> list[PeerId]:
+    def awaited_holders(self, record: Record) -> list[PeerId]:
         """Return the awaited holders of an artifact, one for each disk. `record` is its current version."""
         if not self._absences:
             return []
@@ -121,8 +121,8 @@ class AbsentHolders:
         up_to_date = (peer for peer, sequence in sequence_by_holder.items() if sequence >= oldest_allowed)
         return self._choose_awaited(record, holders=sequence_by_holder, up_to_date=up_to_date)
 
-    def holders_of_earlier(self, record: Record) -> list[PeerId]:
-        """Like `holders`, for an earlier version that we hold. Copies of other versions are ignored."""
+    def awaited_holders_of_earlier(self, record: Record) -> list[PeerId]:
+        """Like `awaited_holders`, for an earlier version that we hold. Other versions do not count."""
         holders = [*self._replica_map.holders(record), self._me]
         return self._choose_awaited(record, holders=holders, up_to_date=holders)
 
@@ -131,7 +131,7 @@ class AbsentHolders:
     ) -> list[PeerId]:
         """Return the absent holders to wait for, one for each disk, the most recently lost first.
 
-        The absent ones are among `holders`, or were reported by other members. The living disks among
+        The absent ones are among `awaited_holders`, or were reported by other members. The living disks among
         `up_to_date` decide for how many we can wait, by the module's table.
         """
         short_key = _short_key(record.key.hash)
@@ -153,7 +153,7 @@ class AbsentHolders:
 
     def _living_disks(self, peers: Iterable[PeerId]) -> set[Hashable]:
         """Return the disks of those of these peers that are running."""
-        return {self._disk_of(peer) for peer in self._placement.living(peers)}
+        return {self._disk_of(peer) for peer in self._placement.live_peers(peers)}
 
     def _disk_of(self, peer: PeerId) -> Hashable:
         """Return a value that is equal for nodes that share a disk. An unknown peer has its own disk."""
@@ -223,7 +223,7 @@ class AbsentHolders:
 
     def _holders_delaying_repair(self, record: Record) -> list[PeerId]:
         """Return the awaited holders, unless the artifact has enough copies without them."""
-        awaited = self.holders(record)
+        awaited = self.awaited_holders(record)
         if not awaited or self._catalog.is_unlisted(record.key):
             return []
         holders = (peer for peer, _ in self._placement.incumbents(record) if peer != record.signer)
@@ -244,7 +244,7 @@ class AbsentHolders:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def member_down(self, peer: PeerId, now: float) -> Out:
+    def on_member_down(self, peer: PeerId, now: float) -> Out:
         """Begin to wait for a member that may return, and report its absence to our linked peers.
 
         A peer that started a moment ago may not know yet what that member holds.
@@ -255,22 +255,22 @@ class AbsentHolders:
         absence.since = now  # Another holder's report may have created it earlier.
         return self._report_absences([peer], self._dialing.peers(), now)
 
-    def member_up(self, peer: PeerId) -> bool:
+    def on_member_up(self, peer: PeerId) -> bool:
         """End an absence; return whether there was one."""
         return self._absences.pop(peer, None) is not None
 
-    def credentials_ended(self, now: float) -> None:
+    def on_credentials_ended(self, now: float) -> None:
         """Have new holders chosen in place of the absent ones whose certificates were revoked."""
         for peer in self._absences:
             if not self._may_return(peer):
                 self._rules.rescan(now, peer)
 
-    def admitted(self, record: Record, before: Record | None, now: float) -> None:
+    def on_record_admitted(self, record: Record, before: Record | None, now: float) -> None:
         """Note that the catalog has replaced `before` by `record`, to track how far copies may lag."""
         if before is not None and KINDS[record.kind].live:
             self._lag.on_new_version(record, before, now)
 
-    def greeted(self, peer: PeerId, now: float) -> Out:
+    def on_peer_greeted(self, peer: PeerId, now: float) -> Out:
         """Report the absences to a newly linked peer."""
         self._first_link_at = min(self._first_link_at, now)
         expected_back = (absent for absent in self._absences if self._may_return(absent))
@@ -332,7 +332,7 @@ class AbsentHolders:
 
     def _key_hashes_held_by(self, peer: PeerId) -> Collection[bytes]:
         """Return the artifacts that an absent member has announced itself, or that others have reported."""
-        key_hashes = {key_hash_of(entry): None for entry in self._replica_map.held_by(peer)}
+        key_hashes = {key_hash_of(entry): None for entry in self._replica_map.entries_held_by(peer)}
         reported_keys = self._absences[peer].reported_keys
         if reported_keys:
             for key_hash in self._catalog.key_hashes():
@@ -340,7 +340,7 @@ class AbsentHolders:
                     key_hashes[key_hash] = None
         return key_hashes
 
-    def reported(self, report: AbsentHolder, sender: PeerId, now: float) -> Out:
+    def on_absence_reported(self, report: AbsentHolder, sender: PeerId, now: float) -> Out:
         """Record another holder's report of an absence, unless we already know that member's holdings."""
         peer = PeerId(report.peer)
         if self._replica_map.knows_holdings(peer) or self._is_over_report_limit(peer, sender):

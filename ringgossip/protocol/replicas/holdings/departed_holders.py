@@ -13,7 +13,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
-from ringgossip.protocol.policy.wanting import wants_some
+from ringgossip.protocol.policy.census import wants_some
 from ringgossip.protocol.timers import Deadlines, Name
 
 _MARGIN: Final = 60.0  # seconds for the rescan that follows the wait, which reads those holdings
@@ -35,12 +35,12 @@ class DepartedHolders:
         self._gone_at: dict[PeerId, float] = {}
         self._remaining: dict[PeerId, Worklist[bytes]] = {}  # the entries of those that are being forgotten
 
-    def member_down(self, peer: PeerId, now: float) -> None:
+    def on_member_down(self, peer: PeerId, now: float) -> None:
         """Begin the wait for a member that left or was declared dead."""
         self._gone_at[peer] = now
         self._deadlines.set(_deadline_name(peer), now + self._wait_seconds())
 
-    def member_up(self, peer: PeerId) -> None:
+    def on_member_up(self, peer: PeerId) -> None:
         """Keep what we still know of a member. Its next digest shows whether anything is missing."""
         self._gone_at.pop(peer, None)
         self._remaining.pop(peer, None)
@@ -81,7 +81,7 @@ class DepartedHolders:
         """Remove some of a member's entries from the replica map, and schedule the rest."""
         replica_map = self._context.replica_map
         if not self._remaining.get(peer):
-            self._remaining[peer] = Worklist(replica_map.held_by(peer))
+            self._remaining[peer] = Worklist(replica_map.entries_held_by(peer))
         batch = self._remaining[peer].take(_ENTRIES_PER_WAKE)
         is_all_forgotten = replica_map.forget(peer, batch)
         if is_all_forgotten:

@@ -35,7 +35,9 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 
-SUPERSEDED: Final = "superseded"  # the one result of `EndedVersions.ended` that is not a value of `Unlisted`
+SUPERSEDED: Final = (
+    "superseded"  # the one result of `EndedVersions.end_reason` that is not a value of `Unlisted`
+)
 
 
 class EndedVersions:
@@ -56,7 +58,7 @@ class EndedVersions:
         """Return whether an artifact has expired, and its copy counts as removed for `deliver:`."""
         return key in self.set_aside
 
-    def ended(self, record: Record) -> str:
+    def end_reason(self, record: Record) -> str:
         """Return one word that says how a copy has ended; empty if it has not.
 
         This decides which copies `gc` considers, and which ones a node that shuts down may leave behind.
@@ -93,7 +95,7 @@ class EndedVersions:
         newest = self._catalog.get(record.key)
         if newest is not None and newest.withdrawn:
             return True
-        return self.ended(record) not in (Unlisted.NO, Unlisted.RETIRED, SUPERSEDED)
+        return self.end_reason(record) not in (Unlisted.NO, Unlisted.RETIRED, SUPERSEDED)
 
     def is_surely_expired(self, record: Record) -> bool:
         """Return whether a copy has expired, and no newer version was published while this peer was down.
@@ -102,7 +104,7 @@ class EndedVersions:
         the author has published since. So the answer is False until we have compared catalogs with a member.
         """
         newest = self._catalog.get(record.key)
-        if newest is None or self.ended(record) is not Unlisted.EXPIRED:
+        if newest is None or self.end_reason(record) is not Unlisted.EXPIRED:
             return False
         # If we are the author and ended the name ourselves, we cannot have missed a newer version.
         is_own_end = newest.withdrawn and self._versions.is_ours(newest) and self._versions.is_ours(record)
@@ -133,7 +135,9 @@ class EndedVersions:
     def _last_of_same_file(self, record: Record) -> Record:
         """Return the latest among `record` and the versions held that are states of the same file."""
         same_file = [
-            held for held in self._versions.held(record.key) if not descent(record, held).is_separate
+            held
+            for held in self._versions.claimed_versions(record.key)
+            if not descent(record, held).is_separate
         ]
         return max([record, *same_file], key=lambda held: held.sequence)
 
@@ -146,16 +150,16 @@ class EndedVersions:
     def outlasts_its_name(self, record: Record) -> bool:
         """Return whether a version was offloaded, and a later file of its name has expired or was renamed.
 
-        `ended` reports such a version as ended, with its name. But the cluster may have the only copies of
-        it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies only to a
-        version that is pinned, or has neither a lifetime nor a series of its own (`outlasts_expiry`).
+        `end_reason` reports such a version as ended, with its name. But the cluster may have the only copies
+        of it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies only to
+        a version that is pinned, or has neither a lifetime nor a series of its own (`outlasts_expiry`).
         """
         newest = self._catalog.get(record.key)
         if newest is None or not outlasts_expiry(record, newest):
             return False
         return self._catalog.is_renamed(newest) or self._catalog.unlisted(newest) is Unlisted.EXPIRED
 
-    def source_ended(self, extract: Record) -> Unlisted:
+    def source_end_reason(self, extract: Record) -> Unlisted:
         """Return how the version from which an extract was made has ended.
 
         An *extract* is a small database with only the rows of a predecessor that the next version lacks.

@@ -9,6 +9,6 @@ from ringgossip.content.record import ArtifactKey, Record
 class Fallbacks(dict[ArtifactKey, Record | None]):
     """Maps each such artifact to its newest surviving version, or to None if it is lost altogether."""
 
-    def current(self, newest: Record) -> Record | None:
+    def current_version(self, newest: Record) -> Record | None:
         """Return the current version: `newest` or its fallback; None if the artifact is lost."""
         return self.get(newest.key, newest)

@@ -32,7 +32,7 @@ from ringgossip.protocol.core import NEVER, Cause, Finalise
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking
 
 MAX_SUPERSEDED = 2  # versions of one artifact that stay only because peers are downloading them
-LEASE = 600.0  # seconds for which an older version stays after a request for it
+LEASE_SECONDS = 600.0  # seconds for which an older version stays after a request for it
 _RECHECK_INTERVAL = 5.0  # seconds until we try again to drop a version that the guard has kept
 
 
@@ -55,7 +55,7 @@ class Inventory:
         self.additions = 0  # versions added so far; a cache compares it to notice that one has arrived
         self.partial: dict[bytes, tuple[Record, BitSet]] = {}  # downloads: root -> (record, chunks received)
         # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
-        self.elsewhere: dict[bytes, Mapping[PeerId, int]] = {}
+        self.chunks_at_peers: dict[bytes, Mapping[PeerId, int]] = {}
         # How many jobs (uploads to object storage, extractions) need each version, and so keep it here.
         self.retained: dict[Record, int] = {}
         # The versions that are downloaded in order to be kept as predecessors.
@@ -115,7 +115,7 @@ class Inventory:
             for held in self._complete.get(record.root, ())
         )
 
-    def complete(self, root: bytes) -> Record | None:
+    def complete_record(self, root: bytes) -> Record | None:
         """Return some record whose complete content has this root."""
         records = self._complete.get(root)
         return records[0] if records else None
@@ -148,9 +148,9 @@ class Inventory:
         """Return every version held, in insertion order of their roots."""
         return [record for records in self._complete.values() for record in records]
 
-    def available(self, root: bytes) -> tuple[Record, BitSet | None] | None:
+    def available_chunks(self, root: bytes) -> tuple[Record, BitSet | None] | None:
         """Return (a record with this root, the chunks held or None for all); None for an unknown root."""
-        whole = self.complete(root)
+        whole = self.complete_record(root)
         if whole is not None:
             return whole, None
         return self.partial.get(root)
@@ -204,7 +204,7 @@ class Versions:
         """Return the newest complete version of every artifact held."""
         return list(self._visible.values())
 
-    def claims(self, key: ArtifactKey) -> dict[Record, Claim]:
+    def held_with_claims(self, key: ArtifactKey) -> dict[Record, Claim]:
         """Return every version of an artifact that is held, the visible one first, each with `claims_on`."""
         return {
             record: claims | self._lease_claim(record)
@@ -240,7 +240,7 @@ class Versions:
         claims |= self._older[key]
         for record in (*self._last_versions(key), *self._latest_predecessors(key)):
             claims[record] |= Claim.LAST_VERSIONS
-        for record in self._previous(key):
+        for record in self._undo_versions(key):
             claims[record] |= Claim.UNDO
         self._position_cache[key] = claims
         return claims
@@ -271,7 +271,7 @@ class Versions:
 
     def cancel_keeping(self, record: Record) -> None:
         """Undo `keep_when_superseded`."""
-        if self.is_to_keep(record):
+        if self.is_kept_when_superseded(record):
             del self._to_keep[record.key]
 
     def rely_on(self, predecessor: Record, visible: Record) -> None:
@@ -296,7 +296,7 @@ class Versions:
         is_relied_on = self._relied_on.get(predecessor, 0) >= later.sequence
         return is_relied_on and not self.is_predecessor(later)
 
-    def is_to_keep(self, record: Record) -> bool:
+    def is_kept_when_superseded(self, record: Record) -> bool:
         """Return whether `keep_when_superseded` applies to a version."""
         return self._to_keep.get(record.key) == record
 
@@ -310,11 +310,11 @@ class Versions:
         """Return whether this data folder published a version."""
         return record.store == self._store
 
-    def finalising(self, record: Record) -> Finalise:
+    def finalise_effect(self, record: Record) -> Finalise:
         """Return the effect that makes a complete download visible, or stores it as a predecessor."""
         return Finalise(
             record,
-            keep_predecessor=self.keeps_visible(record),
+            keep_predecessor=self.keeps_visible_as_predecessor(record),
             as_predecessor=self._is_late_predecessor(record),
         )
 
@@ -346,14 +346,14 @@ class Versions:
         if jobs > 1:
             self._inventory.retained[record] = jobs - 1
 
-    def kept(self) -> list[Record]:
+    def kept_older_versions(self) -> list[Record]:
         """Return all predecessors, and the versions that `versions: N` keeps and that are not leased."""
         kept = self.predecessors()
         for key in self._older:
             kept += [record for record in self._last_versions(key) if record not in self._leases]
         return kept
 
-    def held(self, key: ArtifactKey) -> list[Record]:
+    def claimed_versions(self, key: ArtifactKey) -> list[Record]:
         """Return an artifact's claimed or leased versions, not those that only a peer's download keeps."""
         return [
             record
@@ -389,16 +389,16 @@ class Versions:
 
     def previous_versions(self) -> list[Record]:
         """Return the versions that have the claim `UNDO`."""
-        return [record for key in self._older for record in self._previous(key)]
+        return [record for key in self._older for record in self._undo_versions(key)]
 
     def from_earlier_runs(self) -> list[Record]:
         """Return those of `previous_versions` that stay only because their author has restarted."""
         kept_anyway: set[Record] = set()
         for key in self._older:
-            kept_anyway.update(self._previous(key, with_runs=False))
+            kept_anyway.update(self._undo_versions(key, with_runs=False))
         return [record for record in self.previous_versions() if record not in kept_anyway]
 
-    def _previous(self, key: ArtifactKey, *, with_runs: bool = True) -> list[Record]:
+    def _undo_versions(self, key: ArtifactKey, *, with_runs: bool = True) -> list[Record]:
         """Return the superseded versions that stay so that `rollback` can undo a bad save.
 
         There are none unless the author marked the visible version as undoable. Among the versions that we
@@ -427,7 +427,7 @@ class Versions:
         return content_id(older) != content_id(visible)
 
     def lease(self, record: Record, now: float, *, is_requested: bool = True) -> None:
-        """Keep an older version for `LEASE` seconds, also if it has yet to arrive.
+        """Keep an older version for `LEASE_SECONDS` seconds, also if it has yet to arrive.
 
         `is_requested` is False if replication wants the version, and no program. Such a lease is no longer a
         claim once the version is a predecessor.
@@ -435,12 +435,12 @@ class Versions:
         if self.is_ours(record) and self._inventory.holds(record) and record not in self._leases:
             return  # Our own older version cannot be kept: the user's file has been overwritten since.
         self._leases.pop(record, None)  # A renewed lease moves to the end, which keeps them sorted by expiry.
-        self._leases[record] = now + LEASE
+        self._leases[record] = now + LEASE_SECONDS
         if is_requested:
             self._requested.add(record)
-        self._check_at = min(self._check_at, now + LEASE)
+        self._check_at = min(self._check_at, now + LEASE_SECONDS)
 
-    def recall(self, record: Record, now: float) -> None:
+    def hold_from_trash(self, record: Record, now: float) -> None:
         """Hold and lease a version from the trash. It does not become visible, so it is not delivered."""
         if not self._inventory.holds(record):
             self._inventory.add(record)
@@ -463,7 +463,7 @@ class Versions:
         if self.claims_on(record):
             return True
         # Slow peers could each hold another version of a 50 GB database, and so fill our disk.
-        unclaimed = [held for held, claims in self.claims(record.key).items() if not claims]
+        unclaimed = [held for held, claims in self.held_with_claims(record.key).items() if not claims]
         only_pulled = [held for held in unclaimed if self._is_root_pulled(held.root)]
         return record in only_pulled[-MAX_SUPERSEDED:]
 
@@ -479,7 +479,7 @@ class Versions:
             return any(coming.key == record.key for coming in expected)
         return any(coming.root == record.root for coming in expected) and not self.claims_on(record)
 
-    def stays(self, entry: bytes) -> Record | None:
+    def staying_version(self, entry: bytes) -> Record | None:
         """Return the exact version that an entry names, if it is held and not about to be dropped.
 
         An entry names a version in messages: 32 bytes of key hash, 8 of sequence, and 32 of root.
@@ -496,12 +496,12 @@ class Versions:
             return record
         return None
 
-    def keeps_visible(self, record: Record) -> bool:
+    def keeps_visible_as_predecessor(self, record: Record) -> bool:
         """Return whether the visible version stays as a predecessor when this one supersedes it."""
         visible = self._visible.get(record.key)
         if visible is None or visible == record or visible.sequence > record.sequence:
             return False
-        return self.is_to_keep(visible) or descent(visible, record).may_lack_data
+        return self.is_kept_when_superseded(visible) or descent(visible, record).may_lack_data
 
     def replaced_by(self, record: Record) -> list[Record]:
         """Return the versions whose space is freed when `record` arrives, for the accounting of quotas.
@@ -512,13 +512,13 @@ class Versions:
         if self._inventory.holds_content(record):
             return [record]
         visible = self._visible.get(record.key)
-        if visible is None or visible.sequence > record.sequence or self.keeps_visible(record):
+        if visible is None or visible.sequence > record.sequence or self.keeps_visible_as_predecessor(record):
             return []
         newest_first = [visible, *self._last_versions(record.key)]
         kept_count = max(0, record.life.versions - 1)  # `record` itself is one of the last N versions.
         return newest_first[kept_count:]
 
-    def became_visible(self, record: Record, keep: bool, now: float) -> Record | None:
+    def on_version_completed(self, record: Record, keep: bool, now: float) -> Record | None:
         """Handle a newly completed version: the previous one is superseded, or kept if `keep`.
 
         Returns the record that it overwrote, if any: of two records with the same sequence (their origin
@@ -552,7 +552,7 @@ class Versions:
         """Put `record` in the place of `old_visible`, and note if it must become a predecessor in turn."""
         self._visible[record.key] = record
         self._remove_older(record)
-        if old_visible is not None and self.is_to_keep(old_visible):
+        if old_visible is not None and self.is_kept_when_superseded(old_visible):
             del self._to_keep[record.key]
         if record in self._inventory.as_predecessors:
             self.keep_when_superseded(record)
@@ -591,7 +591,7 @@ class Versions:
         self._to_check[key] = None
         self._check_at = min(self._check_at, when)
 
-    def lost(self, record: Record, *, let_go: bool = False) -> None:
+    def on_copy_lost(self, record: Record, *, let_go: bool = False) -> None:
         """Stop holding a version, because it is damaged or missing or, with `let_go`, was removed on purpose.
 
         If the visible version is damaged, the superseded ones are the best that we have, and get the claim
@@ -619,7 +619,7 @@ class Versions:
         self._to_check = {}
         gone: list[Record] = []
         for key in keys:
-            for record, claims in self.claims(key).items():
+            for record, claims in self.held_with_claims(key).items():
                 if blocking(claims, Cause.SUPERSEDED):
                     continue
                 if may_go(record, now):
@@ -627,7 +627,7 @@ class Versions:
                 else:
                     self._schedule_check(key, now + _RECHECK_INTERVAL)
         for record in gone:
-            self.lost(record)
+            self.on_copy_lost(record)
         return gone
 
     def _end_leases(self, now: float) -> None:
@@ -647,7 +647,7 @@ class Versions:
             if record.root == root and self.is_ours(record) and record not in self._leases
         ]
         for record in stale:
-            self.lost(record)
+            self.on_copy_lost(record)
         return stale
 
     def next_wakeup(self) -> float:

@@ -42,14 +42,18 @@ class OlderRecords:
         # it in their later records.
         self._ended_at: dict[ArtifactKey, int] = {}
 
-    def known(self, key: ArtifactKey) -> dict[bytes, Record]:
+    def known_records(self, key: ArtifactKey) -> dict[bytes, Record]:
         """Return the verified records of an artifact's history, by entry."""
-        sequences = self.sequences(key)
+        sequences = self.fetchable_sequences(key)
         newest = self._catalog.get(key)
         if newest is None:
             return {}
         records: dict[bytes, Record] = {}
-        for record in (*self._cache.get(key, ()), *self._versions.held(key), *self._bucket.records(key)):
+        for record in (
+            *self._cache.get(key, ()),
+            *self._versions.claimed_versions(key),
+            *self._bucket.records(key),
+        ):
             # An older version's own lifetime does not count: the newest record decides on expiry.
             if record.withdrawn or self._catalog.unlisted(record) not in (Unlisted.NO, Unlisted.EXPIRED):
                 continue
@@ -59,7 +63,7 @@ class OlderRecords:
             records[entry_of(newest)] = newest
         return records
 
-    def sequences(self, key: ArtifactKey) -> range:
+    def fetchable_sequences(self, key: ArtifactKey) -> range:
         """Return the sequences that users can fetch: those since the artifact's last withdrawal or expiry.
 
         Renaming the file does not discard its history. Nor does deleting it from a mirror (a shared folder
@@ -70,15 +74,15 @@ class OlderRecords:
             return range(0)
         if newest.life.history_from:
             return range(newest.life.history_from, newest.sequence + 1)
-        return range(self.ended_at(newest) + 1, newest.sequence + 1)
+        return range(self.last_ended_sequence(newest) + 1, newest.sequence + 1)
 
-    def ended_at(self, newest: Record) -> int:
+    def last_ended_sequence(self, newest: Record) -> int:
         """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
         return max(newest.life.since, self._ended_at.get(newest.key, 0))
 
     # --- the cache ----------------------------------------------------------------------------------
 
-    def replaced(self, before: Record, record: Record) -> None:
+    def on_record_replaced(self, before: Record, record: Record) -> None:
         """Cache the record `before`, which the catalog has just replaced with `record`.
 
         Drop the artifact's cached records instead if `record` withdraws the name and keeps no history, or if

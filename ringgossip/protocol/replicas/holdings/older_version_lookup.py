@@ -75,7 +75,9 @@ class OlderVersionLookup:
 
     # --- what is available ------------------------------------------------------------------------
 
-    def available(self, key: ArtifactKey, *, across_ends: bool = False) -> list[tuple[Record, list[PeerId]]]:
+    def available_versions(
+        self, key: ArtifactKey, *, across_ends: bool = False
+    ) -> list[tuple[Record, list[PeerId]]]:
         """Return the known versions that can be downloaded, newest first, each with its living holders.
 
         The holders may include this peer and `BUCKET`. Versions from before the name was last withdrawn or
@@ -83,11 +85,11 @@ class OlderVersionLookup:
         automatically in place of a newer version.
         """
         newest = self._catalog.get(key)
-        ended_at = 0 if newest is None else self._older_records.ended_at(newest)
-        held_here = self._versions.held(key)
+        ended_at = 0 if newest is None else self._older_records.last_ended_sequence(newest)
+        held_here = self._versions.claimed_versions(key)
         other_holders = self._live_holders(key)
         newest_first = sorted(
-            self._older_records.known(key).values(), key=lambda record: record.sequence, reverse=True
+            self._older_records.known_records(key).values(), key=lambda record: record.sequence, reverse=True
         )
         versions = []
         for record in newest_first:
@@ -106,7 +108,7 @@ class OlderVersionLookup:
         key = record.key
         newest = self._catalog.get(key) or record
         entries = [entry for entry, peers in self._live_holders(key).items() if peers]
-        entries += map(entry_of, self._versions.held(key))
+        entries += map(entry_of, self._versions.claimed_versions(key))
         entries += map(entry_of, self._bucket.records(key))
         later_roots = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
         return len(later_roots) >= max(1, newest.life.versions)
@@ -122,8 +124,8 @@ class OlderVersionLookup:
 
     def _missing_records(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the older versions that living members hold and whose records we lack, newest first."""
-        older_sequences = self._older_records.sequences(key)[:-1]
-        known = self._older_records.known(key)
+        older_sequences = self._older_records.fetchable_sequences(key)[:-1]
+        known = self._older_records.known_records(key)
         missing = {}
         for entry, holders in self._live_holders(key).items():
             sequence, _ = version_of(entry)
@@ -134,8 +136,8 @@ class OlderVersionLookup:
 
     # --- queries ----------------------------------------------------------------------------------
 
-    def request(self, key: ArtifactKey, now: float) -> Out:
-        """Query peers for the records that `available` lacks; `OlderVersionKnown` follows for each."""
+    def request_missing_records(self, key: ArtifactKey, now: float) -> Out:
+        """Query peers for the older records that we lack; `OlderVersionKnown` follows for each."""
         out: Out = []
         if self._bucket.is_source_of(key):
             out.append(BucketVersionsNeeded(key))
@@ -144,7 +146,7 @@ class OlderVersionLookup:
         return out
 
     def is_pending(self, key: ArtifactKey, sequence: int | None = None) -> bool:
-        """Return whether a running query may still add version `sequence` (None: any) to `available`."""
+        """Return whether a running query may still find version `sequence`; with None, any version."""
         if key.hash in self._bucket.describing:
             return True  # We are waiting for the list of the artifact's versions in the bucket.
         if key not in self._queries:
@@ -186,7 +188,7 @@ class OlderVersionLookup:
         # whereas silence from another peer means that it lacks the record.
         return linked_first
 
-    def answer(self, message: VersionsWanted, sender: PeerId) -> Out:
+    def on_versions_wanted(self, message: VersionsWanted, sender: PeerId) -> Out:
         """Reply with those of the requested records that we know."""
         histories: dict[bytes, dict[bytes, Record]] = {}  # key hash -> that artifact's records, by entry
         packed_records: dict[bytes, bytes] = {}  # by entry, so that a repeated entry gets one record
@@ -194,7 +196,7 @@ class OlderVersionLookup:
             key_hash = key_hash_of(entry)
             if key_hash not in histories:
                 newest = self._catalog.with_key_hash(key_hash)
-                histories[key_hash] = {} if newest is None else self._older_records.known(newest.key)
+                histories[key_hash] = {} if newest is None else self._older_records.known_records(newest.key)
             record = histories[key_hash].get(entry)
             if record is not None:
                 packed_records[entry] = record.packed
@@ -206,9 +208,9 @@ class OlderVersionLookup:
         """Return whether a record that is older than the catalog's is worth verifying."""
         return record.key in self._queries and bool(self._replica_map.holders(record))
 
-    def verified(self, record: Record) -> Out:
+    def on_record_verified(self, record: Record) -> Out:
         """Cache an older record whose signature was verified, and report it, if a query waits for it."""
-        if not self.awaits(record) or entry_of(record) in self._older_records.known(record.key):
+        if not self.awaits(record) or entry_of(record) in self._older_records.known_records(record.key):
             return []
         self._older_records.add(record)
         if not self._missing_records(record.key):
@@ -231,7 +233,7 @@ class OlderVersionLookup:
         newest = self._catalog.get(key)
         if lease and (record != newest or self._catalog.is_unlisted(key)):
             self._versions.lease(record, now)
-        if newest is None or record in self._versions.held(key):
+        if newest is None or record in self._versions.claimed_versions(key):
             return []
         if key in self._fetches and self._fetches[key].record != record:
             return []  # another caller's version comes first
@@ -239,7 +241,7 @@ class OlderVersionLookup:
         visible = self._versions.visible(key)
         would_be_our_newest = visible is None or visible.sequence < record.sequence
         if record != newest and would_be_our_newest:
-            if key not in self._fetches and self._wants.wanting(newest):
+            if key not in self._fetches and self._wants.our_verdict(newest):
                 out += self._transfer.want(newest, now)
             downloading = self._transfer.under_way(key)
             if downloading is not None and downloading.sequence > record.sequence:
@@ -262,7 +264,7 @@ class OlderVersionLookup:
         fetch = self._fetches.get(record.key)
         return fetch is not None and fetch.record == record
 
-    def arrived(self, record: Record, now: float) -> None:
+    def on_version_completed(self, record: Record, now: float) -> None:
         """Handle a completed version: if it was fetched, free the artifact's download slot."""
         if self.is_fetching(record):
             self._fetches[record.key] = _Fetch(record, until=now)  # The next `wake` ends it.
@@ -290,7 +292,7 @@ class OlderVersionLookup:
         for key in lapsed:
             del self._fetches[key]
             newest = self._catalog.get(key)
-            if newest is not None and self._wants.wanting(newest):
+            if newest is not None and self._wants.our_verdict(newest):
                 out.append(WantChanged(newest, wanted=True))
         deadlines = [query.retry_at for query in self._queries.values()]
         deadlines += [fetch.until for fetch in self._fetches.values()]

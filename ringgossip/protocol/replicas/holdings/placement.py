@@ -32,9 +32,9 @@ from ringgossip.protocol.bucket.contents import BUCKET, Contents
 from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.census import Incumbents, is_spot, selects
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.wanting import Incumbents, is_spot, selects
 from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
@@ -91,7 +91,7 @@ class Placement:
         # The versions for which that drain finds too few members -> whether that exact version is needed.
         self.unsecured: dict[Record, bool] = {}
         self.fallbacks = fallbacks
-        self.current = fallbacks.current
+        self.current_version = fallbacks.current_version
 
     # --- holders ----------------------------------------------------------------------------------
 
@@ -152,7 +152,7 @@ class Placement:
             newest = self._catalog.get(key._replace(name=name))
             if newest is None or self._catalog.unlisted(newest):
                 continue
-            if not self.living(self.holders(newest)) and not self.bucket.serves(newest):
+            if not self.live_peers(self.holders(newest)) and not self.bucket.serves(newest):
                 names.append(newest.name)
         return names
 
@@ -173,17 +173,17 @@ class Placement:
         return self._last_save
 
     def _history_of(self, key: ArtifactKey) -> Iterable[Record]:
-        return self._older_records.known(key).values()
+        return self._older_records.known_records(key).values()
 
-    def living(self, peers: Iterable[PeerId]) -> list[PeerId]:
+    def live_peers(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """Return those of these peers that are alive or only suspected."""
         alive = self._membership.alive()
         return [peer for peer in peers if peer in alive]
 
-    def staying(self, peers: Iterable[PeerId]) -> list[Candidate]:
+    def staying_members(self, peers: Iterable[PeerId]) -> list[Candidate]:
         """Return those of these peers that we may rely on: alive, not leaving, and on another disk."""
         our_domain = self._rules.myself().place
-        members = self.known_members(self.living(peers))
+        members = self.known_members(self.live_peers(peers))
         return [member for member in members if not member.leaving and member.place != our_domain]
 
     def known_members(self, peers: Iterable[PeerId]) -> Iterator[Candidate]:
@@ -199,10 +199,13 @@ class Placement:
         ours = StandIn(entry_of(record), is_exact)
         if is_exact:
             # The author removes its own copy of an older version as soon as it may.
-            holders = self.staying([*self._replica_map.holders(record), *self.extractors(record)])
+            holders = self.staying_members([*self._replica_map.holders(record), *self.extractors(record)])
             return {holder.peer: ours for holder in holders if holder.name != record.origin}
         if not KINDS[record.kind].has_games:
-            return {holder.peer: ours for holder in self.staying(self._replica_map.confirmed(record))}
+            return {
+                holder.peer: ours
+                for holder in self.staying_members(self._replica_map.holders_of_this_or_later(record))
+            }
         return self._stand_ins_for_games(record)
 
     def extractors(self, record: Record) -> list[PeerId]:
@@ -250,7 +253,7 @@ class Placement:
         unsure: dict[PeerId, StandIn] = {}
         for entry, peers in sorted(self._replica_map.versions_of(record.key.hash).items()):
             sequence, root = version_of(entry)
-            holders = [holder.peer for holder in self.staying(peers)]
+            holders = [holder.peer for holder in self.staying_members(peers)]
             if root in continuing_roots:
                 stand_in = StandIn(entry, is_exact=True, records=(record.packed,))
                 sure |= dict.fromkeys(holders, stand_in)
@@ -261,29 +264,31 @@ class Placement:
 
     def incumbents(self, record: Record) -> Incumbents:
         """Return (node, its highest sequence) for each holder of any version of the artifact, us included."""
-        sequences = self._replica_map.latest_held(record.key.hash)
+        sequences = self._replica_map.latest_sequences(record.key.hash)
         our_sequence = self._versions.held_sequence(record.key)
         if our_sequence:
             sequences[self._me] = our_sequence
         return tuple(sequences.items())
 
-    def keys_of(self, peer: PeerId) -> list[bytes]:
+    def key_hashes_of(self, peer: PeerId) -> list[bytes]:
         """Return the key hashes of the artifacts that a member has published or holds."""
         key_hashes: list[bytes] = []
         certificate = self._catalog.certificate(peer)
         if certificate is not None:
             key_hashes.extend(self._catalog.authored(certificate.name))
-        key_hashes.extend(map(key_hash_of, self._replica_map.held_by(peer)))
+        key_hashes.extend(map(key_hash_of, self._replica_map.entries_held_by(peer)))
         return key_hashes
 
     def is_unplaced(self, newest: Record) -> bool:
         """Return whether we lack a listed version that has fewer replicas than `copies`, and is not lost."""
-        current = self.current(newest)
+        current = self.current_version(newest)
         if current is None or self._versions.held_sequence(newest.key) >= current.sequence:
             return False
         if self._catalog.unlisted(newest):
             return False
-        holders = self.staying(peer for peer in self._replica_map.confirmed(current) if peer != newest.signer)
+        holders = self.staying_members(
+            peer for peer in self._replica_map.holders_of_this_or_later(current) if peer != newest.signer
+        )
         domains = {holder.place for holder in holders}
         return len(domains) < self._rules.settings.copies_of(newest.kind)
 
@@ -305,19 +310,19 @@ class Placement:
             return False
         return descent(record, newest).may_lack_data
 
-    def confirmed(self, record: Record) -> list[PeerId]:
+    def other_holders(self, record: Record) -> list[PeerId]:
         """Return the other peers that hold this version, or a later one that has its data."""
         if self.is_irreplaceable(record):
             return self._replica_map.holders(record)
-        return self._replica_map.confirmed(record)
+        return self._replica_map.holders_of_this_or_later(record)
 
-    def in_bucket(self, record: Record) -> Holder:
+    def bucket_evidence(self, record: Record) -> Holder:
         """Return the evidence that the bucket has this version, or a later one that has its data."""
         return self.bucket.evidence(record, is_exact=self.is_irreplaceable(record))
 
     def holders(self, record: Record) -> list[PeerId]:
-        """Like `confirmed`, including this peer."""
-        holders = [peer for peer in self.confirmed(record) if peer != self._me]
+        """Like `other_holders`, including this peer."""
+        holders = [peer for peer in self.other_holders(record) if peer != self._me]
         if self._versions.held_sequence(record.key) >= record.sequence:
             holders.append(self._me)
         return holders
@@ -343,14 +348,16 @@ class Placement:
 
     # --- counting copies --------------------------------------------------------------------------
 
-    def on_nodes(self, record: Record, holders: Iterable[Candidate], *, as_ours: bool = False) -> list[Copy]:
+    def copies_on_nodes(
+        self, record: Record, holders: Iterable[Candidate], *, as_ours: bool = False
+    ) -> list[Copy]:
         """Describe the copies that these members have of a version; `as_ours`, as if we were its author."""
         author = self._rules.myself() if as_ours else self.author_of(record)
         return [Copy(holder.place, _as_holder(holder, author, record)) for holder in holders]
 
-    def with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
-        """Like `on_nodes`, with the bucket's copy."""
-        return [*self.on_nodes(record, holders), Copy(BUCKET, self.in_bucket(record))]
+    def copies_with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
+        """Like `copies_on_nodes`, with the bucket's copy."""
+        return [*self.copies_on_nodes(record, holders), Copy(BUCKET, self.bucket_evidence(record))]
 
     def other_domains(self, record: Record) -> set[Hashable]:
         """Return the other failure domains whose copies count for repair."""
@@ -358,10 +365,10 @@ class Placement:
         # Count a recently lost peer too: it usually comes back.
         peers = (
             peer
-            for peer in self._replica_map.confirmed(record)
-            if peer in alive or self._rules.is_remembered(peer)
+            for peer in self._replica_map.holders_of_this_or_later(record)
+            if peer in alive or self._rules.is_in_grace_period(peer)
         )
-        copies = self.on_nodes(record, self.known_members(peers))
+        copies = self.copies_on_nodes(record, self.known_members(peers))
         if self.bucket.has(record):
             copies.append(Copy(BUCKET, Holder.BUCKET_LISTED))
         return useful_domains(Purpose.REPAIR, copies) - {self._rules.myself().place}
@@ -373,7 +380,7 @@ class Placement:
             return None
         return self._rules.candidate(author)
 
-    def copies(self, record: Record) -> int:
+    def copy_count(self, record: Record) -> int:
         """Return the number of other failure domains that hold this or a later version."""
         return len(self.other_domains(record))
 
@@ -388,15 +395,15 @@ class Placement:
         An author must not expire `step-100` while `step-200` could still be lost with its machine. `purpose`
         selects the row of `required_copies.NEEDS` that says how many copies are enough.
         """
-        holders = self.staying(self.confirmed(record))
+        holders = self.staying_members(self.other_holders(record))
         holds_replica = (
             record.origin != self._name and self._versions.held_sequence(record.key) >= record.sequence
         )
         if holds_replica and not self._rules.is_leaving:
             holders.append(self._rules.myself())
-        return are_enough(purpose, self.with_bucket(record, holders))
+        return are_enough(purpose, self.copies_with_bucket(record, holders))
 
-    def wanted(self, record: Record) -> int:
+    def wanted_copies(self, record: Record) -> int:
         """Return the target number of copies in other failure domains."""
         copies = self._rules.settings.copies_of(record.kind)
         if record.origin == self._name:
@@ -407,7 +414,7 @@ class Placement:
             return copies
         # Copies that only ephemeral nodes could hold are not missing. The census counts the possible holders.
         census = self._rules.census_of(record)
-        return census.without_spots(copies, (self._name, record.origin))
+        return census.cap_at_non_spots(copies, (self._name, record.origin))
 
     def skips_spots(self, record: Record) -> bool:
         """Return whether this is a file that keeps changing, such as a database, and a lasting node holds it.
@@ -416,12 +423,12 @@ class Placement:
         """
         if not KINDS[record.kind].live:
             return False
-        live_holders = self.living(self._holders_of_current(record))
+        live_holders = self.live_peers(self._holders_of_current(record))
         return any(map(self.is_lasting, live_holders))
 
     def _holders_of_current(self, newest: Record) -> list[PeerId]:
         """Return the holders of the artifact's fallback version if it has one, and else those of `newest`."""
-        return self.holders(self.current(newest) or newest)
+        return self.holders(self.current_version(newest) or newest)
 
     def is_spared(self, peer: PeerId, record: Record) -> bool:
         """Return whether a chosen holder need not get a copy: it is a spot without one, and `skips_spots`."""
@@ -429,13 +436,13 @@ class Placement:
             return False
         return peer not in self._holders_of_current(record)
 
-    def attainable(self, record: Record) -> int:
+    def attainable_copies(self, record: Record) -> int:
         """Return how many of the wanted copies are possible with the members that are alive now."""
         domains = self.other_domains(record)
         domains.update(receiver.place for receiver in self.receivers(record))
         if self.bucket.takes(record.kind) or self.bucket.serves(record):
             domains.add(BUCKET)
-        return min(self.wanted(record), len(domains))
+        return min(self.wanted_copies(record), len(domains))
 
     def knows_others(self) -> bool:
         """Return whether any other member is known, alive or not."""
@@ -496,14 +503,18 @@ class Placement:
         newest = self._catalog.get(record.key)
         if newest is None or self._versions.visible(record.key) != record:
             return False
-        if self.current(newest) != record or self._catalog.unlisted(newest):
+        if self.current_version(newest) != record or self._catalog.unlisted(newest):
             return False
         if record.origin == self._name:
             return True
         alive = self._membership.alive()
         if record == newest and self._author_may_hold(record, alive):
             return False
-        others = [peer for peer in self._replica_map.confirmed(record) if peer in alive and peer != self._me]
+        others = [
+            peer
+            for peer in self._replica_map.holders_of_this_or_later(record)
+            if peer in alive and peer != self._me
+        ]
         return all(self._me < peer for peer in others)
 
     def _author_may_hold(self, record: Record, alive: Container[PeerId]) -> bool:
@@ -536,7 +547,7 @@ class Placement:
                 receivers.append(candidate)
         return receivers
 
-    def last_resort(self, record: Record) -> Candidate | None:
+    def author_as_last_resort(self, record: Record) -> Candidate | None:
         """Return the author of an offloaded version, if it would take that back as a backup copy.
 
         To *offload* a version, the author deleted its file, and relied on the cluster to keep it.
@@ -544,7 +555,7 @@ class Placement:
         author = self.author_of(record)
         if author is None or not record.life.offloaded:
             return None
-        if self.staying([author.peer]) and may_push(self._rules.myself(), author, record.kind):
+        if self.staying_members([author.peer]) and may_push(self._rules.myself(), author, record.kind):
             return author
         return None
 

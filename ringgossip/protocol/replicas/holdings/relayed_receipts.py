@@ -32,9 +32,9 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, LimitHit, Out, Send
 from ringgossip.protocol.replicas.holdings.replica_map import (
     DIGEST_BYTES,
+    ENTRIES_PER_MESSAGE,
     LIST_PAUSE,
     LIST_REPLY_PAUSE,
-    PART,
     entries_of,
     entry_of,
     fingerprint,
@@ -49,11 +49,11 @@ _UPDATE_PAUSE = 0.25  # minimum seconds between two updates for the same origin
 _RELAYS_PER_UPDATE = 2
 _RELAY_CANDIDATES = 8  # a random relay is drawn from this many best candidates
 # A relay's token bucket per sender: bytes per second, burst size, and the minimum cost of a message.
-PASS_RATE = 64 * 1024
-PASS_BURST = 1 << 20
+RELAY_RATE = 64 * 1024
+RELAY_BURST = 1 << 20
 _MIN_MESSAGE_COST = 4096
 _SILENT_ROUNDS = 3  # silent rounds until a holder's list is requested: it may have lost everything
-_FEW = 8  # minimum number of silent holders to query per round, even if the holder table is full
+_MIN_QUERIED = 8  # minimum number of silent holders to query per round, even if the holder table is full
 
 _SIGNATURE_DOMAIN = b"ringgossip relayed 1\0"
 
@@ -112,31 +112,31 @@ class RelayedReceipts:
     def _holders_of_ours(self) -> Iterable[PeerId]:
         """Return the peers that are recorded as holding any artifact that we have published."""
         our_artifacts = self._catalog.authored(self._name).keys()
-        return self._replica_map.counted(our_artifacts)
+        return self._replica_map.holders_of_artifacts(our_artifacts)
 
     def _our_entries_held_by(self, holder: PeerId) -> Iterable[bytes]:
         """Return the versions of our own artifacts that a peer is recorded as holding."""
         is_ours = partial(self._catalog.is_by, self._name)
-        return self._replica_map.booked(holder, is_ours)
+        return self._replica_map.selected_entries(holder, is_ours)
 
     # --- links ------------------------------------------------------------------------------
 
-    def link_opened(self, peer: PeerId) -> None:
+    def on_link_opened(self, peer: PeerId) -> None:
         """Drop the relay state for a peer: announcements now use the link."""
         for table in (self._updates, self._updates_at, self._list_sent_at, self._reported):
             table.pop(peer, None)
 
-    def link_broken(self, peer: PeerId) -> None:
+    def on_link_broken(self, peer: PeerId) -> None:
         """Drop a peer's token bucket."""
         self._budget.pop(peer, None)
 
     # --- what we hold --------------------------------------------------------------------------
 
-    def held(self, record: Record, now: float) -> None:
+    def on_copy_added(self, record: Record, now: float) -> None:
         """Queue the announcement of a verified, fsynced and visible copy."""
         self._queue_update(record, is_held=True, now=now)
 
-    def dropped(self, record: Record, now: float) -> None:
+    def on_copy_dropped(self, record: Record, now: float) -> None:
         """Queue the announcement that we dropped a copy."""
         self._queue_update(record, is_held=False, now=now)
 
@@ -184,9 +184,9 @@ class RelayedReceipts:
             return []
         self._updates_at[origin] = now + _UPDATE_PAUSE
         changes = list(updates.items())
-        part = changes[:PART]
-        if len(changes) > PART:
-            self._updates[origin] = dict(changes[PART:])
+        part = changes[:ENTRIES_PER_MESSAGE]
+        if len(changes) > ENTRIES_PER_MESSAGE:
+            self._updates[origin] = dict(changes[ENTRIES_PER_MESSAGE:])
         added = b"".join(entry for entry, is_held in part if is_held)
         dropped = b"".join(entry for entry, is_held in part if not is_held)
         # Use the same two relays each time, so that messages mostly arrive in order.
@@ -234,7 +234,7 @@ class RelayedReceipts:
     def _choose_untracked(self, holders: list[PeerId]) -> list[PeerId]:
         """Return which of these holders, which are not in `_reported`, to query in this round."""
         # With more holders than table slots, query a few per round, or they would all evict each other.
-        room = max(_FEW, MAX_HOLDERS - len(self._reported))
+        room = max(_MIN_QUERIED, MAX_HOLDERS - len(self._reported))
         if len(holders) <= room:
             return holders
         start = int(self._rng.random() * len(holders))
@@ -271,7 +271,7 @@ class RelayedReceipts:
             self._last_message_number += 1
             number = self._last_message_number
             body = encode(message)
-            to_sign = self._signed(self._me, to, recipient.boot, ourselves.boot, number, body)
+            to_sign = self._bytes_to_sign(self._me, to, recipient.boot, ourselves.boot, number, body)
             relayed = Relayed(self._me, to, ourselves.boot, number, body, self._signer.sign(to_sign))
             out += [Send(relay, relayed, LINK) for relay in relays]
         return out
@@ -294,7 +294,9 @@ class RelayedReceipts:
         index = int(self._rng.random() * len(relays))
         return [relays[index]]
 
-    def _signed(self, sender: PeerId, to: PeerId, to_boot: int, boot: int, number: int, body: bytes) -> bytes:
+    def _bytes_to_sign(
+        self, sender: PeerId, to: PeerId, to_boot: int, boot: int, number: int, body: bytes
+    ) -> bytes:
         """Return the bytes to sign. They bind a message to the cluster, both peers and their boot numbers.
 
         A peer's *boot number* rises with each of its starts. So a message that was signed before its
@@ -355,8 +357,8 @@ class RelayedReceipts:
 
     def _try_charge(self, sender: PeerId, size: int, now: float) -> bool:
         """Charge a message to its sender's token bucket if that has enough; return whether it had."""
-        tokens, refilled_at = self._budget.get(sender, (float(PASS_BURST), now))
-        tokens = min(PASS_BURST, tokens + (now - refilled_at) * PASS_RATE)
+        tokens, refilled_at = self._budget.get(sender, (float(RELAY_BURST), now))
+        tokens = min(RELAY_BURST, tokens + (now - refilled_at) * RELAY_RATE)
         cost = max(size, _MIN_MESSAGE_COST)
         has_enough = tokens >= cost
         if has_enough:
@@ -376,7 +378,9 @@ class RelayedReceipts:
         position = (message.boot, message.number)
         if signer in self._heard and position <= self._heard[signer]:
             return False
-        signed = self._signed(signer, self._me, ourselves.boot, message.boot, message.number, message.body)
+        signed = self._bytes_to_sign(
+            signer, self._me, ourselves.boot, message.boot, message.number, message.body
+        )
         if not self._signer.verify(certificate, message.signature, signed):
             return False
         put_newest(self._heard, signer, position, MAX_HOLDERS)
@@ -454,8 +458,8 @@ def _list_messages(entries: list[bytes]) -> list[HoldingsList]:
     if not entries:
         return [HoldingsList(first=True, last=True, entries=b"")]
     messages = []
-    for start in range(0, len(entries), PART):
-        end = start + PART
+    for start in range(0, len(entries), ENTRIES_PER_MESSAGE):
+        end = start + ENTRIES_PER_MESSAGE
         part = b"".join(entries[start:end])
         messages.append(HoldingsList(first=start == 0, last=end >= len(entries), entries=part))
     return messages

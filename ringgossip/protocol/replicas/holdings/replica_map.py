@@ -34,10 +34,10 @@ from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Out, S
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted, Message
 
-ENTRY = 72  # bytes
+ENTRY_BYTES = 72  # bytes
 DIGEST_BYTES = 16
-PART = 1000  # entries in one message: 72 kB
-_PAGE = 2 * PART  # entries of a full list that we send for one request
+ENTRIES_PER_MESSAGE = 1000  # entries in one message: 72 kB
+_PAGE = 2 * ENTRIES_PER_MESSAGE  # entries of a full list that we send for one request
 _INDEXED_SHARE = 16  # see `_Book.entries`
 _MAX_PEERS = 8192
 _MAX_VERSIONS = 2_000_000
@@ -45,7 +45,7 @@ MAX_PER_PEER = 500_000  # per peer, so that one that invents holdings cannot fil
 _MAX_BACKOFF = 8  # maximum multiple of the digest interval while nothing changes
 LIST_PAUSE = 5.0  # minimum seconds between two requests for a peer's full list
 LIST_REPLY_PAUSE = 0.8 * LIST_PAUSE  # A request that comes sooner than this after our last list is ignored.
-GATHER = 1.0  # seconds for which non-urgent updates are batched
+BATCH_DELAY = 1.0  # seconds for which non-urgent updates are batched
 _DIGEST_SLACK = 3.0  # digests due within this many seconds are sent in one wakeup
 
 
@@ -142,7 +142,7 @@ class ReplicaMap:
         for record in self._inventory.versions():
             self._note_own(entry_of(record))
 
-    def has(self, entry: bytes) -> bool:
+    def is_announced(self, entry: bytes) -> bool:
         """Return whether we announce this entry as held."""
         return entry in self._own
 
@@ -154,7 +154,7 @@ class ReplicaMap:
         self._own_xor ^= fingerprint(entry)
         return True
 
-    def held(
+    def on_copy_added(
         self,
         record: Record,
         concerned: Iterable[PeerId],
@@ -164,8 +164,8 @@ class ReplicaMap:
         """Announce a copy just added to the inventory.
 
         The `concerned` peers, such as the origin, are notified immediately. The peers in `audience` are
-        notified within `GATHER` seconds; None means all peers. The rest get only the net change, with their
-        next digest.
+        notified within `BATCH_DELAY` seconds; None means all peers. The rest get only the net change, with
+        their next digest.
 
         The caller limits the audience when our copy of a growing file merely moves from version 40 to 41,
         which changes nothing for most peers (`protocol/routine/`). It never does when we gain our first copy
@@ -176,14 +176,14 @@ class ReplicaMap:
             return []
         return self._announce(entry, concerned, audience, now)
 
-    def dropped(
+    def on_copy_dropped(
         self,
         record: Record,
         concerned: Iterable[PeerId],
         now: float,
         audience: Container[PeerId] | None = None,
     ) -> Out:
-        """Like `held`, for a copy just removed from the inventory."""
+        """Like `on_copy_added`, for a copy just removed from the inventory."""
         entry = entry_of(record)
         # An origin may have signed two records that differ in metadata only: one entry stands for both.
         is_still_held = any(entry_of(held) == entry for held in self._inventory.with_content(record.root))
@@ -198,7 +198,7 @@ class ReplicaMap:
     ) -> Out:
         """Send a change of our holdings to the linked `concerned` peers now, and queue it for the others.
 
-        See `held` for `audience`. The peers outside it wait for up to two digest intervals.
+        See `on_copy_added` for `audience`. The peers outside it wait for up to two digest intervals.
         """
         self._backoff.reset()
         notified = [peer for peer in concerned if peer in self._linked]
@@ -209,12 +209,12 @@ class ReplicaMap:
         if audience is not None and entry not in self._batch:
             for peer in self._linked:
                 if peer not in notified:
-                    max_delay = GATHER if peer in audience else 2 * self._interval
+                    max_delay = BATCH_DELAY if peer in audience else 2 * self._interval
                     self._defer(peer, entry, latest=now + max_delay)
         elif self._linked:
             # The change is for all peers, or the batch already has an earlier change of this entry.
             self._batch[entry] = notified
-            self._batch_at = min(self._batch_at, now + GATHER)
+            self._batch_at = min(self._batch_at, now + BATCH_DELAY)
         return out
 
     def _defer(self, peer: PeerId, entry: bytes, latest: float) -> None:
@@ -281,14 +281,14 @@ class ReplicaMap:
 
     # --- links -----------------------------------------------------------------------------
 
-    def link_opened(self, peer: PeerId, now: float) -> Out:
+    def on_link_opened(self, peer: PeerId, now: float) -> Out:
         """Send our digest to a newly linked peer."""
         out = self.send_updates(now)
         self._linked[peer] = now + jittered(self._interval, self._rng)
         self._first_digest_at = None
         return [*out, self._send_digest(peer)]
 
-    def link_broken(self, peer: PeerId) -> None:
+    def on_link_broken(self, peer: PeerId) -> None:
         """Stop announcing to a peer. Its holdings stay in the map."""
         self._linked.pop(peer, None)
         self._deferred.pop(peer, None)
@@ -343,7 +343,7 @@ class ReplicaMap:
         new_entries: list[bytes] = []
         match message:
             case Holding():
-                new_entries = self.note(message, sender)
+                new_entries = self.apply_announcement(message, sender)
                 has_digest = bool(message.xor)
                 if has_digest:
                     out += self._compare_digest(message, sender, now)
@@ -413,7 +413,7 @@ class ReplicaMap:
         if book.left_out:
             # A book that overflowed must start empty. Its digest includes entries that we did not store, so
             # we could not take them out one by one.
-            earlier_entries = self._empty(book)
+            earlier_entries = self._drop_all(book)
         else:
             earlier_entries = self._entries_in(book)
         book.awaits_list = False
@@ -440,7 +440,7 @@ class ReplicaMap:
         book.list_requested_at = now
         return [Send(sender, HoldingsWanted(paged=True), LINK)]
 
-    def note(self, message: Holding, holder: PeerId) -> list[bytes]:
+    def apply_announcement(self, message: Holding, holder: PeerId) -> list[bytes]:
         """Apply a holder's announcement; return the entries that are new for that holder."""
         book = self._book(holder)
         new_entries = []
@@ -492,7 +492,7 @@ class ReplicaMap:
     def _evict_oldest_unlinked(self) -> None:
         oldest = next(peer for peer in self._books if peer not in self._linked)
         book = self._books.pop(oldest)
-        self._empty(book)
+        self._drop_all(book)
         self._free_slots.append(book.slot)
 
     def _assign_slot(self, peer: PeerId) -> int:
@@ -532,7 +532,7 @@ class ReplicaMap:
 
     def _is_large(self, book: _Book) -> bool:
         """Return whether a peer holds too many versions for a table of its own (`_Book.entries`)."""
-        return book.count > PART and book.count * _INDEXED_SHARE > len(self._holder_bits)
+        return book.count > ENTRIES_PER_MESSAGE and book.count * _INDEXED_SHARE > len(self._holder_bits)
 
     def _drop(self, book: _Book, entry: bytes) -> None:
         """Record that a peer no longer holds a version, and queue the entry for `take_dropped`.
@@ -572,7 +572,7 @@ class ReplicaMap:
             book.entries = dict.fromkeys(entries)
         return entries
 
-    def held_by(self, peer: PeerId) -> list[bytes]:
+    def entries_held_by(self, peer: PeerId) -> list[bytes]:
         """Return all entries of a peer."""
         if peer not in self._books:
             return []
@@ -598,7 +598,7 @@ class ReplicaMap:
         self._free_slots.append(book.slot)
         return True
 
-    def _empty(self, book: _Book) -> list[bytes]:
+    def _drop_all(self, book: _Book) -> list[bytes]:
         """Drop all of a peer's entries, and return them."""
         entries = self._entries_in(book)
         for entry in entries:
@@ -614,11 +614,11 @@ class ReplicaMap:
         self._dropped = []
         return dropped
 
-    def booked(self, peer: PeerId, selects: Callable[[bytes], bool]) -> list[bytes]:
+    def selected_entries(self, peer: PeerId, selects: Callable[[bytes], bool]) -> list[bytes]:
         """Return a peer's entries for the artifacts whose key hashes `selects` accepts."""
-        return [entry for entry in self.held_by(peer) if selects(key_hash_of(entry))]
+        return [entry for entry in self.entries_held_by(peer) if selects(key_hash_of(entry))]
 
-    def counted(self, keys: Set[bytes]) -> list[PeerId]:
+    def holders_of_artifacts(self, keys: Set[bytes]) -> list[PeerId]:
         """Return the peers that hold any version of the artifacts with these key hashes."""
         holders = 0
         for key in self._by_key.keys() & keys:  # iterates over the smaller of the two
@@ -636,7 +636,8 @@ class ReplicaMap:
         """Return the holders of exactly this version, as a bit set.
 
         We may get the record of version 41 of a database while its author still defers the announcement of
-        its copy (see `held`). The author then counts as a holder of 41 if it has announced any version.
+        its copy (see `on_copy_added`). The author then counts as a holder of 41 if it has announced any
+        version.
         """
         holders = self._holder_bits.get(entry_of(record), 0)
         if self._is_ahead(record) and record.signer in self._books:
@@ -649,7 +650,7 @@ class ReplicaMap:
         """Return the entries of all versions of an artifact that peers hold, each with those peers."""
         return {entry: self._peers_in(self._holder_bits[entry]) for entry in self._by_key.get(key_hash, ())}
 
-    def latest_held(self, key_hash: bytes) -> dict[PeerId, int]:
+    def latest_sequences(self, key_hash: bytes) -> dict[PeerId, int]:
         """Return the peers that hold any version of an artifact, each with its highest sequence."""
         latest: dict[PeerId, int] = {}
         # Entries sort by sequence, so a peer's later version overwrites its earlier ones in the result.
@@ -662,7 +663,7 @@ class ReplicaMap:
     def has_kept_versions(self, key_hash: bytes) -> bool:
         """Return whether any peer holds more than one version of an artifact."""
         copy_count = sum(len(peers) for peers in self.versions_of(key_hash).values())
-        holder_count = len(self.latest_held(key_hash))
+        holder_count = len(self.latest_sequences(key_hash))
         return copy_count > holder_count
 
     def knows_holdings(self, peer: PeerId) -> bool:
@@ -701,7 +702,7 @@ class ReplicaMap:
         bit = 1 << book.slot
         return any(self._holder_bits[entry] & bit for entry in self._by_key.get(key_hash, ()))
 
-    def confirmed(self, record: Record) -> list[PeerId]:
+    def holders_of_this_or_later(self, record: Record) -> list[PeerId]:
         """Return the peers that hold this or a later version of the artifact.
 
         A different version with the same sequence does not count: it need not include this one's data.
@@ -722,11 +723,13 @@ def entries_of(joined: bytes) -> Iterable[bytes]:
     """Split the concatenated entries of a message."""
     if not joined:
         return ()
-    if len(joined) <= ENTRY:
+    if len(joined) <= ENTRY_BYTES:
         return (joined,)
-    return (joined[start : start + ENTRY] for start in range(0, len(joined), ENTRY))
+    return (joined[start : start + ENTRY_BYTES] for start in range(0, len(joined), ENTRY_BYTES))
 
 
 def parts_of(entries: list[bytes]) -> list[list[bytes]]:
     """Split a list of entries into the parts that fit in one message each."""
-    return [entries[start : start + PART] for start in range(0, len(entries), PART)]
+    return [
+        entries[start : start + ENTRIES_PER_MESSAGE] for start in range(0, len(entries), ENTRIES_PER_MESSAGE)
+    ]

@@ -4,9 +4,9 @@ Eight nodes mount one NFS volume and all want a model. They form a *storage grou
 *mates*. Only one of them downloads the model. Each of the others does a *lookup*:
 
 1. It requests the file's location from that mate (`PlaceWanted`). The request names the version by its
-   72-byte *entry*: key hash, sequence and content hash. The reply arrives in `placed`.
+   72-byte *entry*: key hash, sequence and content hash. The reply arrives in `on_location_received`.
 2. The driver, which does this node's I/O, checks that the file is readable here and matches the record chunk
-   for chunk (promise S1). The result arrives in `location_checked`.
+   for chunk (promise S1). The result arrives in `on_location_checked`.
 3. Only then is the file *shown*: local users get its path.
 
 No content crosses the network. A shown file is not our copy, so we never announce it, count it in a receipt,
@@ -110,32 +110,32 @@ class SharedStorage:
 
     # --- the storage group ------------------------------------------------------------------------
 
-    def shares(self) -> bool:
+    def has_storage_group(self) -> bool:
         """Return whether this peer is in a storage group."""
         return self._rules.storage_group is not None
 
     def is_in_group(self, peer: PeerId) -> bool:
         """Return whether a member claims to be in our storage group."""
-        if not self.shares():
+        if not self.has_storage_group():
             return False
         candidate = self._rules.candidate(peer)
         return candidate is not None and candidate.storage_group == self._rules.storage_group
 
     def group_holder(self, record: Record) -> PeerId | None:
         """Return a linked member of our storage group that holds this exact version."""
-        if not self.shares():
+        if not self.has_storage_group():
             return None
         mates = [peer for peer in self._replica_map.holders(record) if self.is_in_group(peer)]
         return min((peer for peer in mates if self._dialing.linked(peer)), default=None)
 
-    def concerned(self, record: Record) -> list[PeerId]:
+    def peers_to_notify(self, record: Record) -> list[PeerId]:
         """Return the peers to notify immediately of our copy: its origin, and our storage group.
 
         If ours is the first copy in our *zone* (a site, such as a data centre), the nodes there that want the
         version are waiting for it too.
         """
         peers: list[PeerId] = []
-        if self.shares():
+        if self.has_storage_group():
             peers += [peer for peer in self._dialing.peers() if self.is_in_group(peer)]
         peers += [peer for peer in self._waiting_in_zone(record) if peer not in peers]
         origin = self._membership.peer_named(record.origin)
@@ -155,7 +155,7 @@ class SharedStorage:
 
     def _may_show(self, record: Record) -> bool:
         """Return whether this version is still listed and we have no copy of our own."""
-        if self._versions.held_sequence(record.key) >= record.sequence or not self.shares():
+        if self._versions.held_sequence(record.key) >= record.sequence or not self.has_storage_group():
             return False
         newest = self._catalog.get(record.key)
         return newest is not None and not self._catalog.unlisted(newest)
@@ -164,7 +164,7 @@ class SharedStorage:
         """Return whether to show a version: a user requested it, or a group member downloads it for us."""
         if not self._may_show(record):
             return False
-        verdict = self._wants.wanting(record)
+        verdict = self._wants.our_verdict(record)
         is_left_to_mate = isinstance(verdict, No) and verdict.code == "storage_group"
         return is_left_to_mate or record.key in self._requested
 
@@ -195,19 +195,19 @@ class SharedStorage:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def ask(self, record: Record, now: float) -> Out:
+    def on_user_request(self, record: Record, now: float) -> Out:
         """Handle a local user's request for a version that is on the shared disk."""
         if len(self._requested) < _MAX_REQUESTED:
             self._requested[record.key] = None
         return self._queue_lookup(record, now)
 
-    def entered(self, record: Record, now: float) -> Out:
+    def on_record_admitted(self, record: Record, now: float) -> Out:
         """Handle a new catalog record, whose holder may have announced its copy already."""
         if self.group_holder(record) is not None and self._wants_to_show(record):
             return self._queue_lookup(record, now)
         return []
 
-    def copied(self, holder: PeerId, entries: list[bytes], now: float) -> Out:
+    def on_copies_announced(self, holder: PeerId, entries: list[bytes], now: float) -> Out:
         """Handle copies that a member has confirmed."""
         if not self.is_in_group(holder):
             return []
@@ -230,7 +230,7 @@ class SharedStorage:
         self._queue[record.key] = record
         return self._start_lookups(now)
 
-    def expedite(self, now: float) -> None:
+    def scan_soon(self, now: float) -> None:
         """Schedule a full scan soon, because a member joined or its node metadata changed."""
         self._scan = None
         self._scan_at = min(self._scan_at, now + _SCAN_DELAY)
@@ -263,7 +263,7 @@ class SharedStorage:
                 out.append(Send(mate, PlaceWanted(entry_of(record)), LINK))
         return out
 
-    def placed(self, mate: PeerId, entry: bytes, place: str, now: float) -> Out:
+    def on_location_received(self, mate: PeerId, entry: bytes, place: str, now: float) -> Out:
         """Handle a member's reply with the location of its copy; empty means that it is on another disk."""
         lookup = self._lookup_for(entry)
         if lookup is None or lookup.mate != mate:
@@ -283,7 +283,7 @@ class SharedStorage:
                 return lookup
         return None
 
-    def location_checked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
+    def on_location_checked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
         """Handle the driver's check: the file is intact at `path`, or `path` is None with a `reason`."""
         key = record.key
         lookup = self._lookups.get(key)
@@ -336,7 +336,7 @@ class SharedStorage:
     def _give_up(self, record: Record) -> Out:
         """Treat this version as if we shared no disk, so that it is downloaded if wanted."""
         self._given_up[record.key] = record.sequence
-        if not self._wants.wanting(record):
+        if not self._wants.our_verdict(record):
             return []
         return [WantChanged(record, wanted=True, code="")]
 
@@ -382,7 +382,7 @@ class SharedStorage:
         """
         out: Out = []
         if self._scan is None:
-            if not self.shares():
+            if not self.has_storage_group():
                 for key in list(self._shown):
                     self._hide(key)
                 self._scan_at = self._next_scan_time(now)
@@ -427,7 +427,7 @@ class SharedStorage:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        if not self._shown and not self.shares():
+        if not self._shown and not self.has_storage_group():
             return NEVER
         if not self._lookups:
             return self._scan_at

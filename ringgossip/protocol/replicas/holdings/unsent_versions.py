@@ -91,12 +91,12 @@ class UnsentVersions:
         """Return whether a version is listed, and the bucket or another live node is due to get it."""
         if self._context.catalog.is_unlisted(record.key):
             return False
-        pullers = self._placement.living(self._wants.pullers(record))
+        pullers = self._placement.live_peers(self._wants.pullers(record))
         if self._placement.bucket.takes(record.kind):
             return True
         return any(peer != self._context.me for peer in pullers)
 
-    def published(self, record: Record, now: float) -> None:
+    def on_version_published(self, record: Record, now: float) -> None:
         """Track a new version of ours as unsent since `now`."""
         versions = self._unsent.setdefault(record.key, [])
         versions.append(_UnsentVersion(record, now))
@@ -143,10 +143,12 @@ class UnsentVersions:
         version may lack those rows, only a copy of 40 itself counts; `Placement` applies that rule.
         """
         if self._context.versions.is_predecessor(record):
-            return bool(self._placement.confirmed(record) or self._placement.in_bucket(record))
-        return bool(self._context.replica_map.confirmed(record)) or self._placement.bucket.has(record)
+            return bool(self._placement.other_holders(record) or self._placement.bucket_evidence(record))
+        return bool(self._context.replica_map.holders_of_this_or_later(record)) or self._placement.bucket.has(
+            record
+        )
 
-    def artifacts(self) -> dict[ArtifactKey, float]:
+    def unsent_since(self) -> dict[ArtifactKey, float]:
         """Return the time of the oldest unsent change of each listed artifact that should have copies."""
         return {key: versions[0].since for key, versions in self._unsent.items() if self._needs_copies(key)}
 
@@ -175,7 +177,7 @@ class UnsentVersions:
         if bucket is not None and bucket.write and kind in bucket.stored_kinds:
             return True
         for member in membership.members():
-            may_return = member.state is not MemberState.LEFT and self._rules.is_remembered(member.peer)
+            may_return = member.state is not MemberState.LEFT and self._rules.is_in_grace_period(member.peer)
             if may_return and self._can_receive(member.peer, kind):
                 return True
         return False

@@ -11,7 +11,7 @@ The machine's own work comes first:
 - When the disk passes those limits, or a wanted file does not fit, backup copies are removed (`_make_room`).
 - A node that has just started first learns which copies exist already (`may_volunteer`).
 - When this node is no longer chosen, as after another holder's return, its copy is *surplus*. The copy is
-  removed, or its first download is cancelled and deleted (`_check`).
+  removed, or its first download is cancelled and deleted (`_reconsider_copy`).
 
 This module only proposes removals. `removal/eviction.py` then asks other holders for pledges, which are
 promises to keep their copies for ten minutes, and `removal/guard.py` decides.
@@ -92,7 +92,7 @@ class BackupCopies:
         """Return whether we lack an artifact that has a holder besides its author, or is outranked."""
         if self._versions.visible(record.key) is not None:
             return False
-        holders = self._context.replica_map.latest_held(record.key.hash)
+        holders = self._context.replica_map.latest_sequences(record.key.hash)
         if any(peer != record.signer for peer in holders):
             return True
         return bool(self._rules.census_of(record).releasing)
@@ -101,7 +101,7 @@ class BackupCopies:
         """Decide whether the disk stays within its limits with a backup copy of this version.
 
         Running downloads count as stored, and so does a wanted model that has found no room. A refusal is
-        noted, so that `disk_measured` has it reconsidered when there is room.
+        noted, so that `on_disk_measured` has it reconsidered when there is room.
         """
         extra_bytes = self._extra_bytes(record)
         if extra_bytes == 0 or self._versions.is_leased(record):
@@ -120,8 +120,8 @@ class BackupCopies:
     def is_needless(self, record: Record) -> bool:
         """Return whether this would be a backup copy for which we are not chosen, and enough others exist.
 
-        The others include those of absent holders that are expected back (`Wants.awaited`), but not the
-        author's.
+        The others include those of absent holders that are expected back (`Wants.awaited_holders`), but not
+        the author's.
         """
         rules = self._rules
         placement = self._context.placement
@@ -131,10 +131,10 @@ class BackupCopies:
         if is_chosen:
             return False
         holders = (peer for peer, _ in placement.incumbents(record) if peer != record.signer)
-        other_disks = {holder.place for holder in placement.staying(holders)}
-        copies = len(other_disks) + len(self._wants.awaited(record))
+        other_disks = {holder.place for holder in placement.staying_members(holders)}
+        copies = len(other_disks) + len(self._wants.awaited_holders(record))
         # Those copies may all be outdated, while a node that is shutting down hands us the latest version.
-        is_version_held = bool(placement.staying(placement.confirmed(record)))
+        is_version_held = bool(placement.staying_members(placement.other_holders(record)))
         return is_version_held and copies >= max(1, rules.settings.copies_of(record.kind))
 
     def _extra_bytes(self, record: Record) -> int:
@@ -152,25 +152,25 @@ class BackupCopies:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def downloaded(self, record: Record, now: float) -> None:
+    def on_download_complete(self, record: Record, now: float) -> None:
         """Handle a complete download. Call this before it becomes visible."""
         self._unmeasured_bytes += self._extra_bytes(record)
-        self.holders_changed(record, now)
+        self.on_holders_changed(record, now)
 
-    def holders_changed(self, record: Record, now: float) -> None:
+    def on_holders_changed(self, record: Record, now: float) -> None:
         """Schedule a check of whether we are chosen for an artifact."""
         if record.key not in self._to_check and self._demand.is_backup_copy(record):
             self._to_check[record.key] = None
             self._check_at = min(self._check_at, now + _CHECK_DELAY)
 
-    def member_up(self, peer: PeerId, now: float, *, was_awaited: bool) -> None:
+    def on_member_up(self, peer: PeerId, now: float, *, was_awaited: bool) -> None:
         """Stop making the copies that were to replace those of a member that has returned."""
         context = self._context
         if was_awaited and not context.replica_map.knows_holdings(peer):
             # We started during its absence. Until it lists its copies, they would seem to be missing.
             self._learn_at = min(self._learn_at, now + _LEARNING_POLL)
             self._learn_until = now + _LEARNING_TIMEOUT
-        for key in self._demand.asked():
+        for key in self._demand.requests():
             if self._versions.visible(key) is not None:
                 continue  # Our copy is made already.
             if not context.replica_map.has_any_version(peer, key.hash):
@@ -180,7 +180,7 @@ class BackupCopies:
                 self._demand.forget(key)  # Drop the request, which came from another node's repair or stop.
                 self._rules.reconsider(newest, now)
 
-    def removed(self, removal: RemoveCopy, now: float) -> None:
+    def on_copy_removed(self, removal: RemoveCopy, now: float) -> None:
         """Handle the removal of a visible version: if it was a surplus, start its `_COOLDOWN`."""
         if removal.cause is Cause.SURPLUS:
             surplus = _SurplusRemoval(removal.record.sequence, removed_at=now)
@@ -190,7 +190,7 @@ class BackupCopies:
         """Note that an artifact is no longer outranked, so that its return is no sign of a loop."""
         self._removed_as_surplus.pop(key, None)
 
-    def disk_measured(self, now: float) -> Out:
+    def on_disk_measured(self, now: float) -> Out:
         """Give up copies if the disk is short of space, and reconsider refused ones if it has room."""
         self._unmeasured_bytes = 0
         needed = self._needed_for_own_work()
@@ -258,17 +258,17 @@ class BackupCopies:
         claims = self._versions.claims_on(record)
         if Claim.NEWEST not in claims:
             return bool(claims & (Claim.LAST_VERSIONS | Claim.PREDECESSOR))
-        for other_claims in self._versions.claims(record.key).values():
+        for other_claims in self._versions.held_with_claims(record.key).values():
             if other_claims & (Claim.NEWEST | Claim.PREDECESSOR):
                 continue  # That is `record` itself, or a version that stays without it.
             if other_claims & (Claim.LAST_VERSIONS | Claim.LEASED):
                 return False
         return True
 
-    def _check(self, key: ArtifactKey, now: float) -> Out:
+    def _reconsider_copy(self, key: ArtifactKey, now: float) -> Out:
         """Start a download if we are now chosen; otherwise cancel a needless one, or propose a removal.
 
-        The placement rules prefer the holders of the latest versions (`policy/wanting.py`). So if there are
+        The placement rules prefer the holders of the latest versions (`policy/census.py`). So if there are
         too many copies, the most outdated one becomes the surplus.
         """
         newest = self._context.catalog.get(key)
@@ -276,7 +276,7 @@ class BackupCopies:
             return []
         if not self._demand.is_backup_copy(newest):
             return []
-        held = self._versions.held(key)
+        held = self._versions.claimed_versions(key)
         is_chosen = self._context.me in self._wants.pullers(newest)
         if is_chosen:
             if not held and self._wants.wants_now(newest, now):
@@ -293,7 +293,7 @@ class BackupCopies:
     def _cancel_needless_download(self, newest: Record) -> Out:
         """Cancel our first download of an artifact, if we volunteered for it and enough copies exist."""
         is_downloading = self._context.transfer.wanted(newest.key) is not None
-        is_voluntary = is_downloading and not self._demand.is_asked(newest)
+        is_voluntary = is_downloading and not self._demand.is_requested(newest)
         if is_voluntary and self.is_needless(newest):
             return [WantChanged(newest, wanted=False, code="not_wanted")]
         return []
@@ -343,7 +343,7 @@ class BackupCopies:
         out: Out = []
         for key in list(islice(self._to_check, _BATCH)):
             del self._to_check[key]
-            out += self._check(key, now)
+            out += self._reconsider_copy(key, now)
         if self._to_check:
             # Two nodes that always requested pledges at the same moment would always refuse each other.
             jitter = 0.5 + self._context.rng.random()

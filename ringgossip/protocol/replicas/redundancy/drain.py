@@ -41,11 +41,16 @@ from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, DrainAnswered, Out, Tell
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.weights import endangerment, quality_of
+from ringgossip.protocol.policy.weights import quality_of, risk_sort_key
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.placement import StandIn
-from ringgossip.protocol.replicas.holdings.replica_map import PART, entries_of, entry_of, key_hash_of
+from ringgossip.protocol.replicas.holdings.replica_map import (
+    ENTRIES_PER_MESSAGE,
+    entries_of,
+    entry_of,
+    key_hash_of,
+)
 from ringgossip.protocol.replicas.holdings.required_copies import (
     READABLE_BUCKET,
     Copy,
@@ -144,7 +149,7 @@ class _Run:
     items: dict[bytes, list[_Item]] = field(default_factory=dict)  # by key hash
     recount: Deadlines = field(default_factory=Deadlines)  # see `schedule_recount`
     sampled: list[_Group] = field(default_factory=list)
-    originals: dict[Record, bool | None] = field(default_factory=dict)  # see `is_confirmed`
+    originals: dict[Record, bool | None] = field(default_factory=dict)  # see `is_original_confirmed`
     # Each of these four is a subset of the one before, except that `_awaits_consumer` makes an item with
     # enough copies `pending`.
     short: dict[_Item, None] = field(default_factory=dict)  # They have too few confirmed copies.
@@ -230,7 +235,7 @@ class Drain:
             self._zone_handover.begin()
         return self.wake(now)
 
-    def published(self, key: ArtifactKey, now: float) -> None:
+    def on_version_published(self, key: ArtifactKey, now: float) -> None:
         """Cover a new version of ours."""
         run = self._run
         if run is None:
@@ -252,21 +257,21 @@ class Drain:
             run.items.setdefault(record.key.hash, []).append(item)
             run.originals[record] = None  # undecided
             run.pending[item] = None
-            self.changed(record.key.hash, now)
+            self.schedule_recount(record.key.hash, now)
 
-    def is_confirmed(self, original: Record) -> bool | None:
+    def is_original_confirmed(self, original: Record) -> bool | None:
         """Return whether a version given to `rely_on` has enough copies; None until the drain knows."""
         if self._run is None:
             return None
         return self._run.originals.get(original)
 
-    def changed(self, key_hash: bytes, now: float) -> None:
+    def schedule_recount(self, key_hash: bytes, now: float) -> None:
         """Count an artifact again, because a peer or the bucket has a new copy."""
         if self._run is not None and key_hash in self._run.items:
             self._run.schedule_recount(key_hash, now)
             self._run.wake_at = now
 
-    def pledged(self, message: Pledged, sender: PeerId, now: float) -> None:
+    def on_pledge_answered(self, message: Pledged, sender: PeerId, now: float) -> None:
         """Record whether a holder has granted the pledges that we requested, and count those items again."""
         if self._run is None:
             return
@@ -276,9 +281,9 @@ class Drain:
                 request = item.asked.get(sender)
                 if request is not None and request.entry == entry:
                     item.answers[sender] = message.granted
-                    self.changed(key_hash, now)
+                    self.schedule_recount(key_hash, now)
 
-    def offer_answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> Out:
+    def on_offer_answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> Out:
         """Handle the answer to our offer of the version that `entry` names.
 
         An empty `code` accepts, "present" says that the peer has the data already, and any other declines.
@@ -304,7 +309,7 @@ class Drain:
         got_only_an_offer = peer in item.tried and peer not in item.asked
         if got_only_an_offer and self._is_earlier(item):
             item.answers[peer] = True
-            self.changed(item.record.key.hash, now)
+            self.schedule_recount(item.record.key.hash, now)
 
     def _on_offer_declined(self, run: _Run, item: _Item, peer: PeerId, code: str) -> Out:
         """Note a refusal. After a peer's first one in this round, the next peer gets an offer at once."""
@@ -391,14 +396,14 @@ class Drain:
         self, run: _Run, held: list[Record]
     ) -> list[tuple[tuple[PeerId, ...], list[Record]]]:
         """Group versions that have the same holders and need the same copies; return (holders, versions)."""
-        staying = cache(self._placement.staying)
+        staying = cache(self._placement.staying_members)
         groups: dict[tuple[tuple[PeerId, ...], Hashable], list[Record]] = {}
         for record in held:
             holders = tuple(self._context.replica_map.holders(record))
             roles: tuple[Copy, ...] = ()
             if not run.is_brief:
                 # A trainer may want some of our games, and hold the others only as a backup.
-                roles = tuple(self._placement.on_nodes(record, staying(holders)))
+                roles = tuple(self._placement.copies_on_nodes(record, staying(holders)))
             is_newest = self._context.catalog.get(record.key) == record
             traits = (record.kind, self._is_own(record), is_newest, roles, self._bucket_evidence(record))
             groups.setdefault((holders, traits), []).append(record)
@@ -410,11 +415,11 @@ class Drain:
 
     def _linked_and_staying(self, peers: Iterable[PeerId]) -> list[Candidate]:
         """Return those of these peers that have a link to us, are not leaving, and are on another disk."""
-        return self._placement.staying(filter(self._context.dialing.linked, peers))
+        return self._placement.staying_members(filter(self._context.dialing.linked, peers))
 
     def _would_suffice(self, run: _Run, record: Record, holders: Iterable[PeerId]) -> bool:
         """Return whether a version needs no other copies than the bucket's and those of these members."""
-        copies = self._placement.on_nodes(record, self._linked_and_staying(holders))
+        copies = self._placement.copies_on_nodes(record, self._linked_and_staying(holders))
         copies.append(Copy(BUCKET, self._bucket_evidence(record)))
         target = max(1, min(self._target_copies(record), self._placement.max_copies(record.kind)))
         return are_enough(_purpose(run, is_own=self._is_own(record)), copies, target=target)
@@ -451,7 +456,7 @@ class Drain:
         originals = [item for item in old_items if item.is_original]
         unmatched = {item.record: item for item in old_items if not item.is_original}
         items = []
-        for record, claims in self._context.versions.claims(key).items():
+        for record, claims in self._context.versions.held_with_claims(key).items():
             is_exact = self._is_kept_exactly(record, claims)
             if not is_exact and not claims & (Claim.NEWEST | Claim.ONLY_ONE_LEFT):
                 continue
@@ -465,7 +470,7 @@ class Drain:
         run.items[key.hash] = items + originals
         for obsolete in unmatched.values():
             self._clear_open_work(run, obsolete)
-        self.changed(key.hash, now)
+        self.schedule_recount(key.hash, now)
 
     def _is_kept_exactly(self, record: Record, claims: Claim) -> bool:
         """Return whether we keep an older version for which no later one can stand in.
@@ -502,12 +507,12 @@ class Drain:
         newest = self._context.catalog.get(record.key)
         if newest is None:
             return True
-        if self._context.endings.ended(record) or self._context.endings.is_outlived(record):
+        if self._context.endings.end_reason(record) or self._context.endings.is_outlived(record):
             return self._is_own(record) or not self._context.flags.is_pinned(record.key)
         has_sequence_conflict = record != newest and record.sequence == newest.sequence
         if has_sequence_conflict and not is_replicated_when_old(record):
             return True  # Its author has signed another version with this sequence.
-        if record.sequence <= self._older_records.ended_at(newest):
+        if record.sequence <= self._older_records.last_ended_sequence(newest):
             return True  # Its name ended, and was published again.
         return self._target_copies(record) == 0
 
@@ -534,7 +539,7 @@ class Drain:
         if item.is_exact or not is_replicated_when_old(item.record):
             return
         is_kept = self._context.versions.claims_on(item.record) & (Claim.NEWEST | Claim.PREDECESSOR)
-        if is_kept and self._guard.needs_exact(item.record):
+        if is_kept and self._guard.needs_exact_version(item.record):
             item.is_exact = True
             item.asked.clear()
             item.answers.clear()
@@ -637,7 +642,7 @@ class Drain:
             self._placement.unsecured[item.record] = item.is_exact  # `bucket/audit.py` verifies these.
             possible = expected_domains | self._possible_domains(item, stand_ins)
 
-        without_room = self._placement.staying(item.without_room)
+        without_room = self._placement.staying_members(item.without_room)
         full_disks = {member.place for member in without_room if member.peer not in stand_ins}
         has_all_possible = item.confirmed_copies >= len(possible - full_disks)
         if has_all_possible and self._suffice_in_small_cluster(item, confirmed):
@@ -663,7 +668,7 @@ class Drain:
             item.expected_at_first += 1
 
     def _count_original(self, run: _Run, item: _Item, now: float) -> None:
-        """Count the copies of an original, and decide `is_confirmed` once no further answer is expected.
+        """Count an original's copies, and decide `is_original_confirmed` once no further answer is expected.
 
         If a holder departs after that, it is too late to publish the file, so the drain reports the version.
         """
@@ -731,20 +736,20 @@ class Drain:
         age = self._context.clock.wall(now) - record.life.published_at / 1000
         if age > _RECENT:
             return False
-        holders = placement.staying(placement.confirmed(record))
-        announced_copies = placement.with_bucket(record, holders)
+        holders = placement.staying_members(placement.other_holders(record))
+        announced_copies = placement.copies_with_bucket(record, holders)
         if any(copy.holder & (Holder.CONSUMER | READABLE_BUCKET) for copy in announced_copies):
             return False
         downloaders = self._linked_and_staying(self._wants.pullers(record))
-        future_copies = placement.on_nodes(record, downloaders)
+        future_copies = placement.copies_on_nodes(record, downloaders)
         return any(copy.holder is Holder.CONSUMER for copy in future_copies)
 
     def _recount_confirmed(self, run: _Run, item: _Item) -> list[Copy]:
         """Return the pledged copies and the bucket's, and note them in the item and the run."""
         record = item.record
-        holders = self._placement.staying(item.pledged_holders())
+        holders = self._placement.staying_members(item.pledged_holders())
         run.relied_on |= {holder.peer: None for holder in holders}
-        copies = self._placement.on_nodes(record, holders, as_ours=item.is_original)
+        copies = self._placement.copies_on_nodes(record, holders, as_ours=item.is_original)
         copies.append(Copy(BUCKET, self._placement.bucket.evidence(record, is_exact=item.is_exact)))
         item.confirmed_copies = len(self._useful_domains(run, item, copies))
         if item.expected_at_first is not None and item.confirmed_copies > item.expected_at_first:
@@ -759,7 +764,7 @@ class Drain:
         if author is not None and not item.is_exact and author not in item.answers:
             # We may not have heard yet what the author holds.
             stand_ins.setdefault(author, _stand_in_at_author(record))
-        offloader = self._placement.last_resort(record)
+        offloader = self._placement.author_as_last_resort(record)
         if offloader is not None and self._context.replica_map.has_copy(offloader.peer, record):
             # The author has taken an offloaded version back.
             stand_ins.setdefault(offloader.peer, StandIn(entry_of(record), is_exact=True))
@@ -767,9 +772,9 @@ class Drain:
 
     def _possible_domains(self, item: _Item, holders: Iterable[PeerId]) -> set[Hashable]:
         """Return the failure domains that have a version or could get it."""
-        if self._context.endings.ended(item.record):
+        if self._context.endings.end_reason(item.record):
             return set()  # Only our pin keeps it, and no node would take it.
-        members = (*self._placement.staying(holders), *self._receivers(item))
+        members = (*self._placement.staying_members(holders), *self._receivers(item))
         domains: set[Hashable] = {member.place for member in members}
         bucket = self._placement.bucket
         if bucket.takes(item.record.kind) or bucket.serves(item.record):
@@ -797,7 +802,7 @@ class Drain:
         """
         linked = self._context.dialing.linked
         not_pledged = (peer for peer in stand_ins if not item.answers.get(peer))
-        holders = self._placement.staying(not_pledged)
+        holders = self._placement.staying_members(not_pledged)
         # Prefer the holders that were asked already, then linked ones, then those that are not ephemeral.
         holders.sort(
             key=lambda holder: (holder.peer not in item.asked, not linked(holder.peer), holder.ephemeral)
@@ -814,7 +819,7 @@ class Drain:
                 item.answers[peer] = False
                 self._queue_pledge_request(run, item, peer, stand_ins[peer], now)
             if peer not in item.answers:
-                expected += self._placement.on_nodes(item.record, [holder])
+                expected += self._placement.copies_on_nodes(item.record, [holder])
         return expected
 
     def _queue_pledge_request(
@@ -828,7 +833,7 @@ class Drain:
         """Send the queued pledge requests, batched by holder."""
         out: Out = []
         for batch, stand_ins in run.queued_requests.items():
-            per_message = MAX_PLEDGE_RECORDS if batch.has_records else PART
+            per_message = MAX_PLEDGE_RECORDS if batch.has_records else ENTRIES_PER_MESSAGE
             for start in range(0, len(stand_ins), per_message):
                 part = stand_ins[start : start + per_message]
                 entries = b"".join(stand_in.entry for stand_in in part)
@@ -857,7 +862,7 @@ class Drain:
                     item.answers[peer] = False
                     run.short[item] = None
                     run.pending[item] = None
-                    self.changed(key_hash, now)
+                    self.schedule_recount(key_hash, now)
 
     # --- offers -----------------------------------------------------------------------------------
 
@@ -877,14 +882,14 @@ class Drain:
         staying = [member for member in eligible if not member.leaving]
         if staying:
             return staying
-        author = placement.last_resort(record)
+        author = placement.author_as_last_resort(record)
         if author is not None:
             return [author]
         if item.is_exact:
             holders = self._context.replica_map.holders(record)
         else:
-            holders = placement.confirmed(record)
-        if not placement.living(holders):
+            holders = placement.other_holders(record)
+        if not placement.live_peers(holders):
             return eligible
         writers = placement.bucket.key_holders.ranked(record, writes=True)
         return [member for member in eligible if member.peer in writers and member.peer not in holders]
@@ -894,7 +899,7 @@ class Drain:
 
         Skips the disks of holders that have pledged the version, or still have time to.
         """
-        holders = self._placement.staying(item.pledged_holders() + item.unanswered_holders())
+        holders = self._placement.staying_members(item.pledged_holders() + item.unanswered_holders())
         disks_with_copy = {holder.place for holder in holders}
         untried = [
             member
@@ -1104,7 +1109,7 @@ def _has_confirmed(peer: PeerId, items: Iterable[_Item]) -> bool:
 def _most_endangered_first(run: _Run, items: Iterable[_Item]) -> list[_Item]:
     """Sort items by fewest expected copies, highest quality, then age. A brief drain puts our own first."""
     ordered = sorted(
-        items, key=lambda item: endangerment(item.expected_copies, quality_of(item.record), -item.since)
+        items, key=lambda item: risk_sort_key(item.expected_copies, quality_of(item.record), -item.since)
     )
     if run.is_brief:
         ordered.sort(key=lambda item: not item.is_own)

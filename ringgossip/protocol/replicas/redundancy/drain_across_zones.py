@@ -34,7 +34,7 @@ class _Copy:
 
 
 class ZoneHandover:
-    """The state machine that offers these versions to `Offering.successors`, one peer at a time."""
+    """Offers these versions to `Offering.successors_outside_zone`, one peer at a time."""
 
     def __init__(self, context: Context) -> None:
         self._placement = context.placement
@@ -53,7 +53,7 @@ class ZoneHandover:
         """Find the versions that need a successor."""
         self._copies = {}
         for record in self._versions.all_visible():
-            if self._offering.successors(record):
+            if self._offering.successors_outside_zone(record):
                 self._copies[record.key] = _Copy(record)
 
     def end(self) -> None:
@@ -75,13 +75,13 @@ class ZoneHandover:
         offers: Out = []
         handed_over = []
         for key, copy in list(islice(self._copies.items(), _MAX_IN_FLIGHT)):
-            successors = self._offering.successors(copy.record)
+            successors = self._offering.successors_outside_zone(copy.record)
             willing = [peer for peer in successors if peer not in copy.declined_by]
             if willing:
                 offers += self._offer_if_due(copy, willing, now)
                 continue
             del self._copies[key]
-            if any(holder in copy.offered_at for holder in self._placement.confirmed(copy.record)):
+            if any(holder in copy.offered_at for holder in self._placement.other_holders(copy.record)):
                 handed_over.append(key)
         return offers, handed_over
 

@@ -3,7 +3,7 @@
 A trainer announces version 8 of a model, and its machine vanishes before any node has downloaded it. Readers
 should then get version 7, and not wait for ever.
 
-Downloads, repair and `wait` use the current version (`Placement.current`). That is the newest in the catalog,
+Downloads, repair and `wait` use the current version. That is the newest in the catalog,
 as long as a living member or the bucket (optional object storage) has it. When none does, the artifact is a
 suspect for `GRACE` seconds. After that, the newest version that can still be downloaded becomes current: the
 fallback. If there is none, the artifact is lost. `holdings/older_version_lookup.py` supplies the records
@@ -121,7 +121,7 @@ class LostVersions:
 
     # --- queries ----------------------------------------------------------------------------------
 
-    def lost(self) -> int:
+    def lost_count(self) -> int:
         """Return how many listed artifacts no living member holds."""
         return sum(1 for key in self._fallbacks if self._placement.is_lost(key))
 
@@ -137,15 +137,15 @@ class LostVersions:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def member_changed(self, peer: PeerId, now: float) -> None:
+    def on_member_changed(self, peer: PeerId, now: float) -> None:
         """Schedule a scan of a member's artifacts: it joined or departed, or its link opened or broke."""
         if self._awaits_members:
-            self.check_all(now)  # Make up for the decisions that were left out.
+            self.schedule_full_scan(now)  # Make up for the decisions that were left out.
         elif len(self._catalog) > 0:
             self._changed_members[peer] = None
             self._schedule_scan(now)
 
-    def check_all(self, now: float) -> None:
+    def schedule_full_scan(self, now: float) -> None:
         """Schedule a scan of the whole catalog."""
         self._awaits_members = False
         if len(self._catalog) > 0:
@@ -155,15 +155,15 @@ class LostVersions:
     def _schedule_scan(self, now: float) -> None:
         self._next_scan_at = min(self._next_scan_at, now + _SCAN_DELAY)
 
-    def member_down(self, peer: PeerId, now: float) -> None:
+    def on_member_down(self, peer: PeerId, now: float) -> None:
         """Handle a member that left or was declared dead."""
         self._gone_at = {
             member: gone_at for member, gone_at in self._gone_at.items() if now < gone_at + FORGET_EPHEMERAL
         }
         self._gone_at[peer] = now
-        self.member_changed(peer, now)
+        self.on_member_changed(peer, now)
 
-    def admitted(self, record: Record, now: float) -> None:
+    def on_record_admitted(self, record: Record, now: float) -> None:
         """Handle a new listed record: discard any decision about the version before it."""
         self._forget_decision(record.key)
         author = self._membership.peer_named(record.origin)
@@ -171,7 +171,7 @@ class LostVersions:
             self._once_available.add(record.key.hash)
         self._suspect_if_unavailable(record, now)
 
-    def ended(self, key: ArtifactKey) -> None:
+    def on_artifact_ended(self, key: ArtifactKey) -> None:
         """Forget an artifact that is no longer listed."""
         self._forget_decision(key)
         self._once_available.discard(key.hash)
@@ -182,12 +182,12 @@ class LostVersions:
         self._suspects.pop(key, None)
         self._queried.discard(key)
 
-    def copy_dropped(self, entry: bytes, now: float) -> None:
+    def on_copy_dropped(self, entry: bytes, now: float) -> None:
         """Handle a member, or this peer, dropping a version: if it was current, check that it survives."""
         newest = self._catalog.with_key_hash(key_hash_of(entry))
         if newest is None:
             return
-        current = self._placement.current(newest)
+        current = self._placement.current_version(newest)
         if current is not None and entry_of(current) == entry:
             self._suspect_if_unavailable(newest, now)
         _, root = version_of(entry)
@@ -197,13 +197,13 @@ class LostVersions:
             if record.root == root and is_rollback(record) and not self._catalog.unlisted(record):
                 self._suspect_if_unavailable(record, now)
 
-    def copy_found(self, key: ArtifactKey, now: float) -> Out:
+    def on_copy_found(self, key: ArtifactKey, now: float) -> Out:
         """Handle a member, or this peer, gaining a version: reconsider the artifact's fallback or loss."""
         if key in self._fallbacks:
             return self._decide(key, now)
         return []
 
-    def older_version_known(self, key: ArtifactKey, now: float) -> Out:
+    def on_older_version_known(self, key: ArtifactKey, now: float) -> Out:
         """Handle the arrival of an older version's record, which may give a better fallback."""
         if key in self._fallbacks or key in self._suspects:
             return self._decide(key, now)
@@ -215,7 +215,7 @@ class LostVersions:
         """Return whether a living member holds, or may hold, this very version."""
         if self._catalog.get(record.key) == record:
             return self._member_may_have(record)
-        return bool(self._placement.living(self._replica_map.holders(record)))
+        return bool(self._placement.live_peers(self._replica_map.holders(record)))
 
     def _is_available(self, record: Record) -> bool:
         """Return whether the bucket has a version, or a living member may have it."""
@@ -225,10 +225,10 @@ class LostVersions:
         """Return whether a living member holds, or may hold, this or a later version."""
         if record.size == 0:
             return True  # An empty file needs no holder.
-        if self._inventory.complete(record.root) is not None:
+        if self._inventory.complete_record(record.root) is not None:
             return True  # We have its content ourselves.
         alive = self._membership.alive()
-        if any(peer in alive for peer in self._replica_map.confirmed(record)):
+        if any(peer in alive for peer in self._replica_map.holders_of_this_or_later(record)):
             return True
         if any(peer in alive for peer in self._placement.rollback_sources(record)):
             return True
@@ -256,9 +256,9 @@ class LostVersions:
         """
         newest = self._catalog.get(key)
         if newest is None or self._catalog.unlisted(newest):
-            self.ended(key)
+            self.on_artifact_ended(key)
             return []
-        before = self._placement.current(newest)
+        before = self._placement.current_version(newest)
         if not self._is_available(newest):
             return self._choose_fallback(newest, before, now)
         self._once_available.add(key.hash)
@@ -278,8 +278,8 @@ class LostVersions:
         fallback = None
         if in_bucket or self._has_any_holder(key):
             if key not in self._queried:
-                out += self._older_versions.request(key, now)
-            available = (record for record, _ in self._older_versions.available(key))
+                out += self._older_versions.request_missing_records(key, now)
+            available = (record for record, _ in self._older_versions.available_versions(key))
             fallback = next(available, None)
         if self._should_extend_grace(newest, now, in_bucket=in_bucket):
             self._queried.add(key)
@@ -312,7 +312,7 @@ class LostVersions:
         self._fallbacks[newest.key] = fallback
         out = self._on_current_changed(newest, now)
         # If `optimizer` falls back, readers also need the previous `model`, which was saved together with it.
-        self._older_version_repair.changed(now)
+        self._older_version_repair.schedule_round(now)
         if fallback is None:
             return out + self._give_up(newest, now)
         return out + self._fall_back(newest, before, fallback, now)
@@ -322,7 +322,7 @@ class LostVersions:
 
         The ranking cannot wait for that notice, because `_download_if_wanted` depends on it.
         """
-        return [*self._rules.ranking.changed(newest, now), SurvivorChanged(newest)]
+        return [*self._rules.ranking.on_artifact_changed(newest, now), SurvivorChanged(newest)]
 
     def _give_up(self, newest: Record, now: float) -> Out:
         """Stop downloading an artifact of which no version can be had, and report its loss once."""
@@ -348,13 +348,13 @@ class LostVersions:
         if downloading is not None and downloading.sequence > fallback.sequence:
             out += self._transfer.unwant(key, now)
         out += self._download_if_wanted(newest, now)
-        out += self._repair.published(fallback, now)
+        out += self._repair.on_new_current_version(fallback, now)
         return out
 
     def _has_any_holder(self, key: ArtifactKey) -> bool:
         """Return whether we or a living member hold any version of an artifact."""
-        holders = self._replica_map.latest_held(key.hash)
-        return bool(self._versions.held_sequence(key) or self._placement.living(holders))
+        holders = self._replica_map.latest_sequences(key.hash)
+        return bool(self._versions.held_sequence(key) or self._placement.live_peers(holders))
 
     def _download_if_wanted(self, newest: Record, now: float) -> Out:
         """Request a download if we want the artifact. `Substitution` swaps in the fallback, if any."""
@@ -396,7 +396,7 @@ class LostVersions:
         else:
             self._left_to_scan.extend(self._rollbacks)
             for peer in self._changed_members:
-                self._left_to_scan.extend(self._placement.keys_of(peer))
+                self._left_to_scan.extend(self._placement.key_hashes_of(peer))
         self._needs_full_scan = False
         self._changed_members = {}
         self._next_batch_at = now

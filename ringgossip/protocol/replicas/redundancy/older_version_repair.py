@@ -41,8 +41,8 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
+from ringgossip.protocol.policy.census import rendezvous, selects
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.wanting import rendezvous, selects
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
@@ -169,7 +169,7 @@ class OlderVersionRepair:
 
     # --- offering ---------------------------------------------------------------------------------
 
-    def changed(self, now: float) -> None:
+    def schedule_round(self, now: float) -> None:
         """Schedule a round, because we may hold an earlier version that we did not hold before."""
         self._offer_at = min(self._offer_at, now + _DELAY_AFTER_CHANGE)
 
@@ -197,7 +197,7 @@ class OlderVersionRepair:
 
     def _end_hand_overs(self, key: ArtifactKey) -> Out:
         """Clear the marks of `hand_over` for the versions of an artifact that are no longer here."""
-        held_sequences = {record.sequence for record in self._versions.held(key)}
+        held_sequences = {record.sequence for record in self._versions.claimed_versions(key)}
         out: Out = []
         for marked_key, sequence in list(self._to_hand_over):
             if marked_key == key and sequence not in held_sequences:
@@ -212,8 +212,8 @@ class OlderVersionRepair:
         """
         return [
             _OlderCopy(record, newest)
-            for record, newest in self._guard.irreplaceable()
-            if record.sequence > self._older_records.ended_at(newest)
+            for record, newest in self._guard.irreplaceable_copies()
+            if record.sequence > self._older_records.last_ended_sequence(newest)
         ]
 
     def _last_whole_saves(self) -> list[_OlderCopy]:
@@ -243,7 +243,7 @@ class OlderVersionRepair:
         answers = self._answers.get(entry_of(record), _Answers())
         with_its_games = [*self._placement.extractors(record), *answers.covered_by]
         domains: dict[object, None] = {}
-        for peer in self._placement.living([*self._replica_map.holders(record), *with_its_games]):
+        for peer in self._placement.live_peers([*self._replica_map.holders(record), *with_its_games]):
             holder = self._rules.candidate(peer)
             if holder is not None and holder.name != record.origin:
                 domains[holder.place] = None
@@ -296,12 +296,12 @@ class OlderVersionRepair:
             out += self._outbox.say(node.peer, EarlierOffer(record.packed, is_needed))
         return out
 
-    def answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> None:
+    def on_offer_answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> None:
         """Record a peer's answer to our offer of the version that `entry` names.
 
         An empty `code` accepts, and "present" says that the peer has the games already. Any other declines,
         and the peer gets that offer again in ten minutes. But if the offer was only meant for a collector and
-        the peer has no use for it, it is repeated only after `member_up`.
+        the peer has no use for it, it is repeated only after `on_member_up`.
         """
         answers = self._answers.get(entry)
         if answers is None or peer not in answers.last_offer_needed:
@@ -318,11 +318,11 @@ class OlderVersionRepair:
         else:
             answers.declined_until[peer, was_needed] = now + _DECLINE_COOLDOWN
 
-    def member_up(self, peer: PeerId, now: float) -> None:
+    def on_member_up(self, peer: PeerId, now: float) -> None:
         """Forget the answers of a member: it may have a new disk, or collect games now."""
         has_versions_to_offer = self._offer_at != NEVER
         if has_versions_to_offer:
-            self.changed(now)
+            self.schedule_round(now)
         for answers in self._answers.values():
             answers.forget(peer)
 
@@ -380,7 +380,9 @@ class OlderVersionRepair:
             self._note_if_under_replicated(record)
             if self._offers_left > 0:
                 # Do not replace a holder yet that may only be rebooting.
-                wanted = self._copies_wanted(record) - len(self._absent_holders.holders_of_earlier(record))
+                wanted = self._copies_wanted(record) - len(
+                    self._absent_holders.awaited_holders_of_earlier(record)
+                )
                 out += self._spend_offer(copy, now, copies_wanted=wanted)
         return out
 
@@ -411,7 +413,7 @@ class OlderVersionRepair:
         answers = self._answers.get(entry_of(record))
         if answers is None:
             return
-        holder_count = len(self._placement.living(self._replica_map.holders(record)))
+        holder_count = len(self._placement.live_peers(self._replica_map.holders(record)))
         if holder_count < answers.holder_count and self._may_be_evicted(record):
             answers.covered_by.clear()
         answers.holder_count = holder_count
@@ -428,13 +430,13 @@ class OlderVersionRepair:
         author = self._membership.peer_named(record.origin)
         if author is None or author == self._me:
             return []
-        if not self._placement.living([author]):
+        if not self._placement.live_peers([author]):
             return []
         return self._outbox.say(author, Records((record.packed,)))
 
     def _is_responsible_for(self, record: Record) -> bool:
         """Return whether we have the lowest id among the living holders of a version."""
-        holders = self._placement.living(self._replica_map.holders(record))
+        holders = self._placement.live_peers(self._replica_map.holders(record))
         return all(self._me <= peer for peer in holders)
 
     def _note_if_under_replicated(self, record: Record) -> None:
@@ -446,7 +448,7 @@ class OlderVersionRepair:
             # Quality and age are not tracked for earlier versions.
             self._under_replicated.append(Short(name, record.sequence, copies, wanted, quality=None, age=0.0))
 
-    def below(self) -> list[Short]:
+    def under_replicated(self) -> list[Short]:
         """Return the earlier versions that were below their wanted number of copies in the last round."""
         return self._under_replicated
 
@@ -463,7 +465,7 @@ class OlderVersionRepair:
 
     def wants(self, record: Record) -> bool:
         """Return whether we lack the data of an earlier version, and have not removed that version before."""
-        return not self.is_covered(record) and not self._why_removed(record)
+        return not self.has_data_of(record) and not self._why_removed(record)
 
     def _why_removed(self, record: Record) -> int | None:
         """Return `_EVICTED` or `_REDUNDANT` if we once held this version and removed it; otherwise None."""
@@ -473,21 +475,23 @@ class OlderVersionRepair:
             return reason
         return reasons.get(str(record.sequence))  # Older releases stored no hash.
 
-    def is_covered(self, record: Record) -> bool:
+    def has_data_of(self, record: Record) -> bool:
         """Return whether we hold a version, or its games in another one."""
         if self._why_removed(record) == _REDUNDANT:
             return True
         return any(
             held.root == record.root and descent(record, held) is Descent.CONTINUES
-            for held in self._versions.held(record.key)
+            for held in self._versions.claimed_versions(record.key)
         )
 
-    def offered(self, record: Record, is_needed: bool, sender: PeerId, refusal: str) -> tuple[Out, bool]:
+    def on_offer_received(
+        self, record: Record, is_needed: bool, sender: PeerId, refusal: str
+    ) -> tuple[Out, bool]:
         """Return our answer to an offer, and whether we accept it.
 
-        If so, the caller has the record's signature verified, and `verified` then queues the download.
-        `refusal` is the code with which our rules or our disk would decline; empty if they would not. There
-        is no answer unless our catalog has a later version.
+        If so, the caller has the record's signature verified, and `on_signature_verified` then queues the
+        download. `refusal` is the code with which our rules or our disk would decline; empty if they would
+        not. There is no answer unless our catalog has a later version.
         """
         newest = self._catalog.get(record.key)
         if newest is None or newest.sequence <= record.sequence:
@@ -501,11 +505,11 @@ class OlderVersionRepair:
 
     def _answer_code(self, record: Record, newest: Record, is_needed: bool, refusal: str) -> str:
         """Return the code of our answer to an offer of `record`; empty to accept it."""
-        if self.is_covered(record):
+        if self.has_data_of(record):
             if self._rules.is_leaving:
                 return "status"  # Decline: a sender that is shutting down would rely on "present" as a copy.
             return "present"
-        if record.sequence <= self._older_records.ended_at(newest):
+        if record.sequence <= self._older_records.last_ended_sequence(newest):
             return "expired"  # The name was unlisted since.
         if self._endings.is_outlived(record):
             return "expired"  # This earlier file has passed its lifetime.
@@ -515,11 +519,11 @@ class OlderVersionRepair:
             return refusal
         return "not_wanted"
 
-    def awaits(self, record: Record) -> bool:
+    def awaits_verification(self, record: Record) -> bool:
         """Return whether we have accepted an offer of this record, and wait for its signature check."""
         return record in self._unverified
 
-    def verified(self, record: Record, now: float) -> Out:
+    def on_signature_verified(self, record: Record, now: float) -> Out:
         """Queue the download of an accepted offer, now that its signature is verified."""
         if record not in self._unverified:
             return []
@@ -530,7 +534,7 @@ class OlderVersionRepair:
 
     def fetch(self, record: Record, now: float) -> Out:
         """Download an earlier version, after those that wait already, and keep it as a predecessor."""
-        if self.is_covered(record):
+        if self.has_data_of(record):
             return []
         queue = self._fetching.setdefault(record.key, _Queue(now + _FETCH_TIMEOUT))
         if len(queue.records) < _MAX_PENDING:
@@ -551,7 +555,7 @@ class OlderVersionRepair:
         else:
             queue.records.pop(record, None)
 
-    def arrived(self, record: Record, now: float) -> None:
+    def on_version_completed(self, record: Record, now: float) -> None:
         """Handle a complete version: the artifact's next download can begin."""
         queue = self._fetching.get(record.key)
         if queue is None:
@@ -562,7 +566,7 @@ class OlderVersionRepair:
             # and would seem to be still missing.
             queue.give_up_at = now
 
-    def waiting(self) -> int:
+    def queued_count(self) -> int:
         """Return how many earlier versions wait behind another."""
         return sum(len(queue.records) - 1 for queue in self._fetching.values())
 
@@ -598,7 +602,7 @@ class OlderVersionRepair:
         for record in list(queue.records):
             if self._transfer.is_progressing(record, now):
                 queue.give_up_at = now + _FETCH_TIMEOUT
-            is_wanted = not self.is_covered(record) and not self._catalog.is_unlisted(record.key)
+            is_wanted = not self.has_data_of(record) and not self._catalog.is_unlisted(record.key)
             if is_wanted and now < queue.give_up_at:
                 break
             del queue.records[record]
@@ -623,10 +627,10 @@ class OlderVersionRepair:
             return False
         if held_sequence >= newest.sequence:
             return False
-        is_newest_available = self._placement.current(newest) == newest
-        return is_newest_available and bool(self._wants.wanting(newest))
+        is_newest_available = self._placement.current_version(newest) == newest
+        return is_newest_available and bool(self._wants.our_verdict(newest))
 
-    def removed(self, removal: RemoveCopy) -> Out:
+    def on_copy_removed(self, removal: RemoveCopy) -> Out:
         """Handle the removal of a copy: end its hand-over, and remember why it was removed."""
         key = removal.record.key
         out: Out = []
@@ -669,7 +673,7 @@ class OlderVersionRepair:
             out += self._forget_removals(record.key, [oldest])
         return out
 
-    def ended(self, key: ArtifactKey) -> Out:
+    def on_artifact_ended(self, key: ArtifactKey) -> Out:
         """Forget an artifact that is no longer listed."""
         out = self._forget_removals(key, list(self._removal_reasons.get(key, ())))
         self._removal_reasons.pop(key, None)

@@ -40,7 +40,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, Tell
-from ringgossip.protocol.policy.weights import endangerment, quality_of
+from ringgossip.protocol.policy.weights import quality_of, risk_sort_key
 from ringgossip.protocol.requests.answers import Short, config_key
 from ringgossip.strategies import Plan
 
@@ -138,7 +138,7 @@ class Repair:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def published(self, record: Record, now: float) -> Out:
+    def on_new_current_version(self, record: Record, now: float) -> Out:
         """Count the copies of a new version, and offer it at once if it lacks urgent copies.
 
         It is our own publication, or an older version that has become current because the newest was lost.
@@ -151,7 +151,7 @@ class Repair:
             return []
         return self._offering.offer(record, missing_urgent, item.tried, insist=True)
 
-    def copied(self, key: ArtifactKey, now: float) -> Out:
+    def on_copy_confirmed(self, key: ArtifactKey, now: float) -> Out:
         """Handle a peer's confirmation of a copy."""
         item = self._items.get(key)
         if item is None:
@@ -160,19 +160,19 @@ class Repair:
         self._recount(item.record, now)
         return self._clear_alarm(item.record.kind)
 
-    def refused(self, key: ArtifactKey, peer: PeerId) -> None:
+    def on_offer_declined(self, key: ArtifactKey, peer: PeerId) -> None:
         """Handle a declined offer: the next cycle offers the version again."""
         item = self._items.get(key)
         if item is not None and peer in item.tried:
             item.offered_at = -NEVER
 
-    def gone(self, key: ArtifactKey) -> None:
+    def stop_tracking(self, key: ArtifactKey) -> None:
         """Stop tracking an artifact that we no longer hold, or that is no longer listed."""
         item = self._items.pop(key, None)
         if item is not None:
             del self._by_copies[key.kind, item.copies][key]
 
-    def holders_changed(self, key: ArtifactKey) -> None:
+    def on_holders_changed(self, key: ArtifactKey) -> None:
         """Have the next cycle count an artifact, because a holder has dropped it, or has come or gone."""
         self._changed[key] = None
 
@@ -184,22 +184,22 @@ class Repair:
         if record.signer == self._rules.me:
             self._own_sample_by_kind[record.kind] = record
         if not self._placement.is_responsible_for(record) or self._has_author_moved_on(record):
-            self.gone(record.key)
+            self.stop_tracking(record.key)
             return None
         copies = self._count_copies(record, now)
-        if copies >= self._placement.wanted(record):
-            self.gone(record.key)
+        if copies >= self._placement.wanted_copies(record):
+            self.stop_tracking(record.key)
             return None
         return self._track(record, copies, now)
 
     def _count_copies(self, record: Record, now: float) -> int:
         """Return how many copies of a version count toward its target."""
-        copies = self._placement.copies(record)
+        copies = self._placement.copy_count(record)
         due = self._due_at_backups(record, now)
         if due is not record and copies >= self._rules.plan(record.kind).copies:
             # Backup holders get a growing database only in batches, so they often lack its newest version.
             # Once the urgent copies exist, count the older version that they should have by now.
-            return self._placement.copies(due)
+            return self._placement.copy_count(due)
         return copies
 
     def _track(self, record: Record, copies: int, now: float) -> _Item:
@@ -225,7 +225,7 @@ class Repair:
         The copies of awaited holders are not replaced, unless the version then lacks urgent copies.
         """
         record = item.record
-        wanted = self._placement.wanted(record)
+        wanted = self._placement.wanted_copies(record)
         urgent = min(wanted, self._rules.plan(record.kind).copies)
         not_awaited = wanted - self._wants.awaited_copies(record)
         wanted_now = max(urgent, not_awaited)
@@ -243,7 +243,7 @@ class Repair:
             return False
         if record.key in self._placement.fallbacks:
             return False  # Its newest version is known to have no living holder.
-        return record.signer in self._placement.living(self._placement.confirmed(record))
+        return record.signer in self._placement.live_peers(self._placement.other_holders(record))
 
     # --- the cycle --------------------------------------------------------------------------------
 
@@ -401,7 +401,7 @@ class Repair:
         timeout = plan.interval * cycles
         # Check every version that we hold. A peer's first download of a database stays with the version that
         # it began with, even if many newer ones are published meanwhile.
-        held = self._versions.claims(item.record.key)
+        held = self._versions.held_with_claims(item.record.key)
         is_pulled = any(self._serving.is_pulled(version.root) for version in held)
         return now >= item.overdue_since + timeout and not is_pulled
 
@@ -433,7 +433,7 @@ class Repair:
 
     def _only_copy_problems(self, now: float) -> list[Problem]:
         """Return a problem if artifacts of ours have long had no other copy."""
-        alone = self.only_here(now)
+        alone = self.long_without_other_copy(now)
         if not alone:
             return []
         longest_alone, seconds = alone[0]
@@ -455,7 +455,7 @@ class Repair:
         kinds = [
             kind
             for kind, record in sample_by_kind.items()
-            if self._placement.wanted(record) > self._placement.max_copies(kind)
+            if self._placement.wanted_copies(record) > self._placement.max_copies(kind)
         ]
         if not kinds:
             return []
@@ -483,7 +483,7 @@ class Repair:
         text = f"no lasting node outside zone {zone} can hold this node's {names_text(sorted(kinds))}"
         return [problem("one_zone", text, "add one in another `zone:` to survive the loss of this zone")]
 
-    def missing_copies(self, now: float) -> list[float]:
+    def shortage_ages(self, now: float) -> list[float]:
         """Return the age of each shortage of copies, except where the cluster is too small for more."""
         ages = []
         for kind in KINDS:
@@ -491,7 +491,7 @@ class Repair:
                 ages.append(now - item.overdue_since)
         return ages
 
-    def count_short(self) -> int:
+    def count_under_replicated(self) -> int:
         """Return how many artifacts lack a copy that the cluster could hold, even if a holder is awaited."""
         count = 0
         for kind in KINDS:
@@ -500,16 +500,16 @@ class Repair:
         return count
 
     def longest_shortage(self, now: float) -> float:
-        """Return the highest age of `missing_copies`; 0 if there is none."""
+        """Return the highest age of `shortage_ages`; 0 if there is none."""
 
         def earliest_start() -> float:
-            ages = self.missing_copies(now)
+            ages = self.shortage_ages(now)
             if not ages:
                 return NEVER
             return now - max(ages)
 
         # Cache the start of the shortage, so that its age keeps growing.
-        since = self._overdue_since_cache.get(earliest_start, count=self.count_short(), now=now)
+        since = self._overdue_since_cache.get(earliest_start, count=self.count_under_replicated(), now=now)
         return max(0.0, now - since)
 
     def _possible_copies(self, kind: str) -> int:
@@ -551,7 +551,7 @@ class Repair:
         del self._alarmed[kind]
         return [Tell(CopiesComplete(kind))]
 
-    def only_here(self, now: float) -> list[tuple[Record, float]]:
+    def long_without_other_copy(self, now: float) -> list[tuple[Record, float]]:
         """Return our own artifacts that have long had no other copy although a member could hold one.
 
         Each comes with the seconds since it last had one, the longest first.
@@ -567,12 +567,14 @@ class Repair:
         # The catalog groups artifacts into sets for which the same members are eligible: check one per set.
         set_of = self._rules.catalog.set_of
         sample_by_set = {set_of(item.record): item.record for item in alone}
-        copyable_sets = {set_ for set_, record in sample_by_set.items() if self._placement.attainable(record)}
+        copyable_sets = {
+            set_ for set_, record in sample_by_set.items() if self._placement.attainable_copies(record)
+        }
         copyable = [item for item in alone if set_of(item.record) in copyable_sets]
         copyable.sort(key=lambda item: now - item.copied_at, reverse=True)
         return [(item.record, now - item.copied_at) for item in copyable]
 
-    def below(self, now: float) -> list[Short]:
+    def under_replicated(self, now: float) -> list[Short]:
         """Return the under-replicated versions, the most endangered first."""
         return self._describe(_most_endangered_first(self._items.values(), now), now)
 
@@ -602,7 +604,7 @@ class Repair:
                 artifact=item.record.key.text,
                 sequence=item.record.sequence,
                 copies=item.copies,
-                wanted=self._placement.wanted(item.record),
+                wanted=self._placement.wanted_copies(item.record),
                 quality=item.quality,
                 age=now - item.since,
             )
@@ -625,7 +627,7 @@ def _most_endangered_first(items: Iterable[_Item], now: float, limit: int | None
     """Sort items, the most endangered first: by fewest copies, highest quality, then longest shortage."""
 
     def danger(item: _Item) -> tuple[int, float, float]:
-        return endangerment(item.copies, item.quality, now - item.since)
+        return risk_sort_key(item.copies, item.quality, now - item.since)
 
     if limit is None:
         return sorted(items, key=danger)
@@ -675,7 +677,7 @@ class Pushes:
         self._timeout = timeout
         self._pushes: dict[bytes, _Push] = {}  # key hash -> push, the earliest `fails_at` first
 
-    def began(self, record: Record, plan: str, targets: Sequence[str], now: float) -> Out:
+    def on_push_started(self, record: Record, plan: str, targets: Sequence[str], now: float) -> Out:
         """Start tracking the push of one of our versions to `targets`."""
         self._pushes.pop(record.key.hash, None)
         if not targets or len(self._pushes) >= _MAX_PUSHES:
@@ -691,7 +693,7 @@ class Pushes:
         if push is not None and push.record == record:
             del self._pushes[record.key.hash]
 
-    def confirmed(self, key_hash: bytes, sequence: int, holder: str, now: float) -> Out:
+    def on_copy_confirmed(self, key_hash: bytes, sequence: int, holder: str, now: float) -> Out:
         """Handle a node's confirmation of a verified copy."""
         push = self._pushes.get(key_hash)
         if push is None or sequence < push.record.sequence:

@@ -83,7 +83,7 @@ class DeliveryNeeds:
         self._lacking.clear()
         self._demand.undelivered.clear()
 
-    def checked(
+    def on_path_checked(
         self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
     ) -> Out:
         """Record the state of a path after an attempt to deliver to it, and download the content it needs.
@@ -107,7 +107,7 @@ class DeliveryNeeds:
         if needs or may_be_reported:
             self._lacking[folder, slot] = _Lack(record, needs)
         if lacks_new_version and KINDS[record.kind].live:
-            self._growing.changed(record, now)
+            self._growing.on_version_awaited(record, now)
         return self._replace_needs(old_needs, needs, now)
 
     def _replace_needs(self, before: tuple[Target, ...], needs: tuple[Target, ...], now: float) -> Out:
@@ -196,7 +196,7 @@ class DeliveryNeeds:
         """Return whether `keep:` is the reason why we do not download a version."""
         if not self._has_keep_rule(record):
             return False
-        verdict = self._wants.wanting(record)
+        verdict = self._wants.our_verdict(record)
         return isinstance(verdict, No) and verdict.code == "evicted"
 
     def problems(self) -> list[Problem]:

@@ -116,7 +116,7 @@ class Eviction:
         self._serving = context.serving
         self._placement = context.placement
         self._rng = context.rng
-        self._leaving: dict[bytes, _Pending] = {}  # evictions that wait for pledges, by version entry
+        self._pending: dict[bytes, _Pending] = {}  # evictions that wait for pledges, by version entry
         self._blocked: dict[Record, _Blocked] = {}  # copies that the last scan could not evict
         self._share: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
         self._share_totals = Survey[dict[str, _Total]]()  # caches the result of `_add_up_share`
@@ -129,37 +129,37 @@ class Eviction:
 
     # --- events ---------------------------------------------------------------------------------
 
-    def gone(self, record: Record) -> None:
+    def on_copy_dropped(self, record: Record) -> None:
         """Cancel the pending eviction of a copy that is no longer here."""
-        self._leaving.pop(entry_of(record), None)
+        self._pending.pop(entry_of(record), None)
         for table in self._blocked, self._share, self._for_next_scan, self._unanswered:
             table.pop(record, None)
-        self._rebalancing.removed(record)
+        self._rebalancing.on_copy_dropped(record)
 
-    def holders_changed(self, key: ArtifactKey) -> None:
+    def on_holders_changed(self, key: ArtifactKey) -> None:
         """Have the next scan judge the copies of an artifact again that we could not evict."""
         if not self._share and not self._blocked:
             return
-        for record in self._versions.held(key):
+        for record in self._versions.claimed_versions(key):
             if record in self._share or record in self._blocked:
                 self._for_next_scan[record] = None
 
-    def member_up(self, peer: PeerId, now: float) -> None:
+    def on_member_up(self, peer: PeerId, now: float) -> None:
         """Judge again what we may have kept only in the place of a member that has returned."""
         if self._share or self._blocked:
             self._rules.rescan(now, peer)
 
-    def disk_measured(self, now: float) -> None:
+    def on_disk_measured(self, now: float) -> None:
         """Scan soon if the disk is about to stop receiving, or has stopped."""
-        self._rebalancing.disk_measured()
+        self._rebalancing.on_disk_measured()
         if self._rules.limited_kinds and self._rules.is_crowded():
             self._scan_in_about(_TIMEOUT, now)
 
-    def rules_changed(self, now: float) -> None:
+    def on_pin_changed(self, now: float) -> None:
         """Schedule an eviction scan soon, because a pin has changed what `keep:` covers."""
         self._scan_in_about(_SOON, now)
 
-    def keep_reloaded(self, now: float) -> None:
+    def on_keep_reloaded(self, now: float) -> None:
         """Scan after a pause, because the user may be giving other holders a limit too.
 
         Until we hear of their limits, they rank first for every version, and our requests would bind them.
@@ -189,7 +189,7 @@ class Eviction:
 
     def _stand_ins_to_request(self, removal: RemoveCopy) -> dict[PeerId, StandIn]:
         """Return the holders whose pledges we would request."""
-        stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
+        stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact_version(removal.record))
         if not self._relies_on_keepers(removal):
             return stand_ins
         if removal.cause is Cause.SURPLUS:
@@ -251,7 +251,7 @@ class Eviction:
 
         # A member that has only been offered the version is ranked as if it had it.
         incumbents = [(holder.peer, record.sequence) for holder in replica_holders]
-        if not self._guard.needs_exact(record):
+        if not self._guard.needs_exact_version(record):
             incumbents.extend(self._placement.incumbents(record))
 
         census = self._rules.census_beyond_keep(record)
@@ -264,7 +264,7 @@ class Eviction:
 
     def _has_enrolled_keeper(self, record: Record, peers: Iterable[PeerId]) -> bool:
         """Return whether one of `peers`, other than the author, stays and is enrolled: no token node."""
-        staying = self._placement.staying(peers)
+        staying = self._placement.staying_members(peers)
         return any(member.enrolled and member.name != record.origin for member in staying)
 
     def _obstacle_if_pledged(
@@ -304,9 +304,9 @@ class Eviction:
         alike. Games are not passed on: the trainers with the largest limits would end up with all of them.
         """
         record = removal.record
-        if KINDS[record.kind].has_games or entry_of(record) in self._leaving:
+        if KINDS[record.kind].has_games or entry_of(record) in self._pending:
             return []
-        holders = self._placement.stand_ins(record, self._guard.needs_exact(record))
+        holders = self._placement.stand_ins(record, self._guard.needs_exact_version(record))
         replicas = (peer for peer in holders if peer != record.signer)
         linked = {peer: holders[peer] for peer in replicas if self._dialing.linked(peer)}
         if self._obstacle_if_pledged(removal, linked, now):
@@ -314,16 +314,16 @@ class Eviction:
         if self._rules.myself().enrolled and not self._has_enrolled_keeper(record, linked):
             return []
         after_us = frozenset(linked).difference(self._ranked_before_us(record, holders))
-        self._leaving[entry_of(record)] = _Pending(removal, now + _TIMEOUT, asked={}, after_us=after_us)
+        self._pending[entry_of(record)] = _Pending(removal, now + _TIMEOUT, asked={}, after_us=after_us)
         return self._request_pledges(removal, linked, now)
 
     def _request_pledges(self, removal: RemoveCopy, stand_ins: dict[PeerId, StandIn], now: float) -> Out:
         """Start or continue an eviction, and request a pledge from each holder not yet asked."""
         entry = entry_of(removal.record)
-        eviction = self._leaving.get(entry)
+        eviction = self._pending.get(entry)
         if eviction is None or eviction.removal != removal or now >= eviction.until:
             eviction = _Pending(removal, until=now + _TIMEOUT, asked={})
-            self._leaving[entry] = eviction
+            self._pending[entry] = eviction
         if removal.cause is Cause.KEEP and self._rules.myself().enrolled:
             eviction.needs_enrolled = self._has_enrolled_keeper(removal.record, stand_ins)
         is_binding = self._needs_binding_pledges(removal)
@@ -352,9 +352,9 @@ class Eviction:
         removes_backup_copy = removal.cause in (Cause.SURPLUS, Cause.NO_ROOM)
         return not removes_backup_copy or self._relies_on_keepers(removal)
 
-    def pledge_verified(self, record: Record, now: float) -> bool:
+    def pledge_verified_copy(self, record: Record, now: float) -> bool:
         """Pledge a copy that was just hashed; return False if the pledge must be refused."""
-        held = self._versions.stays(entry_of(record))
+        held = self._versions.staying_version(entry_of(record))
         if held is None:
             return False
         return self._try_pledge(held, is_binding=True, now=now)
@@ -369,16 +369,16 @@ class Eviction:
             out += self._begin_scan(now)
         if self._to_judge and now >= self._batch_at:
             self._batch_at = now + self._settings.scan_pause
-            batch_size = max(0, _MAX_PENDING - len(self._leaving))
+            batch_size = max(0, _MAX_PENDING - len(self._pending))
             for record in self._to_judge.take(batch_size):
                 out += self._judge(record, now)
         return out
 
     def _abandon_overdue(self, now: float) -> None:
-        for entry, eviction in list(self._leaving.items()):
+        for entry, eviction in list(self._pending.items()):
             if now < eviction.until:
                 continue
-            del self._leaving[entry]
+            del self._pending[entry]
             if not eviction.passes_share_on:
                 self._unanswered[eviction.removal.record] = None
 
@@ -448,7 +448,7 @@ class Eviction:
             self._blocked[record] = _Blocked(obstacle, was_blocked)
         else:
             self._for_next_scan[record] = None  # A claim may be in the way, or a keeper may refuse.
-        if entry_of(record) in self._leaving:
+        if entry_of(record) in self._pending:
             return []  # The pledges are already requested.
         return self.release(removal, now)
 
@@ -458,7 +458,7 @@ class Eviction:
         If every such node has to hold it, `keep:` has no effect, which is worth a warning.
         """
         record = removal.record
-        holders = self._placement.stand_ins(record, self._guard.needs_exact(record))
+        holders = self._placement.stand_ins(record, self._guard.needs_exact_version(record))
         before_us = self._ranked_before_us(record, holders)
         if self._are_enough(removal, before_us):
             return False  # They are its keepers.
@@ -474,7 +474,7 @@ class Eviction:
         """Return for each kind how much `keep:` leaves to other nodes, and how large our share is."""
         totals = self._share_totals.get(self._add_up_share, count=len(self._share), now=now)
         notes = []
-        for kind, left_to_others in self._keep.kept_away(now).items():
+        for kind, left_to_others in self._keep.count_left_to_others(now).items():
             share = totals.get(kind)
             lacks_games = left_to_others > 0 and KINDS[kind].has_games
             if share is None and not lacks_games:
@@ -526,16 +526,16 @@ class Eviction:
         return advice
 
     def _has_other_replica(self, record: Record) -> bool:
-        holders = self._placement.staying(self._guard.other_holders(record))
+        holders = self._placement.staying_members(self._guard.other_holders(record))
         return any(holder.name != record.origin for holder in holders)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         if not self._rules.settings.keep:
             return NEVER
-        deadlines = [eviction.until for eviction in self._leaving.values()]
+        deadlines = [eviction.until for eviction in self._pending.values()]
         deadlines.append(self._scan_at)
-        if self._to_judge and len(self._leaving) < _MAX_PENDING:
+        if self._to_judge and len(self._pending) < _MAX_PENDING:
             deadlines.append(self._batch_at)
         return min(deadlines)
 
@@ -596,7 +596,7 @@ class Eviction:
             if newest is None or _was_recreated_since(newest, entry):
                 return None
             return newest
-        same_version = self._versions.stays(entry)
+        same_version = self._versions.staying_version(entry)
         if same_version is not None:
             return same_version
         extract = self._placement.own_extract(entry)
@@ -639,9 +639,9 @@ class Eviction:
 
         Without `is_binding` we promise nothing, and only confirm that the copy is here now.
         """
-        eviction = self._leaving.get(entry_of(held))
+        eviction = self._pending.get(entry_of(held))
         if eviction is not None and eviction.passes_share_on:
-            del self._leaving[entry_of(held)]  # Others rely on our share, so we stay its keeper.
+            del self._pending[entry_of(held)]  # Others rely on our share, so we stay its keeper.
         if self._rules.is_leaving or self._is_evicting(held, now) or self._is_offloading(held):
             return False
         if not is_binding:
@@ -659,13 +659,13 @@ class Eviction:
         return not self._demand.has_offloaded(held) and not self._flags.was_asked(held.key)
 
     def _is_evicting(self, held: Record, now: float) -> bool:
-        eviction = self._leaving.get(entry_of(held))
+        eviction = self._pending.get(entry_of(held))
         return eviction is not None and now < eviction.until
 
     def _receive_pledge(self, entry: bytes, sender: PeerId, now: float) -> Out:
         """Count a pledge for the evictions that requested it; return the removals that are now allowed."""
         out: Out = []
-        for eviction in self._leaving.values():
+        for eviction in self._pending.values():
             if eviction.asked.get(sender) != entry or now >= eviction.until:
                 continue
             eviction.pledged[sender] = None

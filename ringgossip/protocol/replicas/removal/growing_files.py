@@ -45,7 +45,7 @@ class GrowingFiles:
 
     # --- growth -----------------------------------------------------------------------------------
 
-    def changed(self, record: Record, now: float) -> None:
+    def on_version_awaited(self, record: Record, now: float) -> None:
         """Note that a delivery folder lacks this version, and set how long its replica stays from now.
 
         A version that begins the file, or that follows a clean-up, does not show that the file grows.
@@ -90,7 +90,7 @@ class GrowingFiles:
 
     # --- at the disk's limit ----------------------------------------------------------------------
 
-    def evicting(self, record: Record, now: float) -> None:
+    def postpone_if_growing(self, record: Record, now: float) -> None:
         """Postpone a file that `keep:` evicts although it grows. Call this while the copy is still held."""
         if self._is_growing(record, now):
             self._postponed[record.key] = record
@@ -102,7 +102,7 @@ class GrowingFiles:
             return False
         return descent(evicted, record).is_same_file
 
-    def disk_measured(self) -> list[Record]:
+    def on_disk_measured(self) -> list[Record]:
         """Stop postponing the files that fit again, and return their newest versions for download.
 
         Together they leave the disk below the level at which it resumes, so they can grow for a while.

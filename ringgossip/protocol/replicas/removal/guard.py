@@ -141,7 +141,7 @@ class Guard:
         """Forget our pledge of a copy, because a removal has overridden it."""
         self._pledges.pop(entry_of(record), None)
 
-    def collector_read(self, records: Iterable[Record]) -> None:
+    def on_collector_read(self, records: Iterable[Record]) -> None:
         """Set the versions that the local collector has read."""
         self._collected = dict.fromkeys(records)
 
@@ -196,7 +196,7 @@ class Guard:
         `revoke --keep-games-except` (`cli/kept_games.py`) publishes node A's `games.db` as our `A/games.db`,
         or with its sequence as `A/7/games.db`. A's version stays here while ours is listed.
         """
-        if not KINDS[record.kind].has_games or self._endings.ended(record) is not Unlisted.RETIRED:
+        if not KINDS[record.kind].has_games or self._endings.end_reason(record) is not Unlisted.RETIRED:
             return False
         names = (f"{record.origin}/{record.name}", f"{record.origin}/{record.sequence}/{record.name}")
         for name in names:
@@ -211,15 +211,15 @@ class Guard:
         Node B made an extract of the rows that were deleted from A's database, and was then retired. While
         A's database is listed, those rows are still wanted.
         """
-        if not is_extract(record.key) or self._endings.ended(record) is not Unlisted.RETIRED:
+        if not is_extract(record.key) or self._endings.end_reason(record) is not Unlisted.RETIRED:
             return False
-        return not self._endings.is_given_up(record) and not self._endings.source_ended(record)
+        return not self._endings.is_given_up(record) and not self._endings.source_end_reason(record)
 
     def _is_offloaded(self, record: Record) -> bool:
         """Return whether a version was offloaded and has not ended itself, even if its name has expired."""
         if not record.life.offloaded:
             return False
-        return not self._endings.ended(record) or self._endings.outlasts_its_name(record)
+        return not self._endings.end_reason(record) or self._endings.outlasts_its_name(record)
 
     def _is_history_of_renamed(self, record: Record) -> bool:
         """Return whether `versions: N` keeps this version under a name whose file was renamed."""
@@ -328,7 +328,7 @@ class Guard:
 
     def _missing_for_gc(self, removal: RemoveCopy) -> Unmet | None:
         """Return why `gc`, with or without `--force`, may not remove a copy; None if it may."""
-        ending = self._endings.ended(removal.record)
+        ending = self._endings.end_reason(removal.record)
         if not ending:
             return Unmet.LISTED
         if removal.cause is Cause.FORCED_GC or ending == SUPERSEDED:
@@ -375,9 +375,9 @@ class Guard:
         """
         if not self._inventory.holds(held):
             return False
-        if held.key == predecessor.key and self._endings.ended(predecessor):
+        if held.key == predecessor.key and self._endings.end_reason(predecessor):
             return True
-        return not self._endings.ended(held)
+        return not self._endings.end_reason(held)
 
     def is_held_for_others(self, record: Record) -> bool:
         """Return whether we hold a copy only for the cluster's sake, and no user or rule here wants it.
@@ -403,7 +403,7 @@ class Guard:
         """Return whether a version is retired, and its author had not asked to keep it."""
         newest = self._catalog.get(record.key) or record
         is_to_keep = record.life.offloaded or newest.life.has_offloaded_games or newest.life.pinned
-        return self._endings.ended(record) is Unlisted.RETIRED and not is_to_keep
+        return self._endings.end_reason(record) is Unlisted.RETIRED and not is_to_keep
 
     def missing_for_keep(self, removal: RemoveCopy) -> Unmet | None:
         """Return why `removal.holders` are not enough for `keep:`, whatever claims our copy has."""
@@ -424,7 +424,7 @@ class Guard:
         missing = self._missing_pledges(purpose, removal)
         if missing in (Unmet.NO_HOLDER, Unmet.TOO_FEW):
             return missing
-        staying = [holder.peer for holder in self._placement.staying(removal.holders)]
+        staying = [holder.peer for holder in self._placement.staying_members(removal.holders)]
         if self._placement.is_last_outside(record, staying):
             return Unmet.LAST_OUTSIDE
         return missing
@@ -437,7 +437,7 @@ class Guard:
         """
         if not self._rules.is_outranked_for(self._rules.me, record):
             return False
-        winner, *runners_up = self._rules.ranking.leading(record)
+        winner, *runners_up = self._rules.ranking.leading_versions(record)
         if not runners_up:
             return False
         return is_older(record, runners_up[0]) and self._choice.is_readable(winner)
@@ -459,12 +459,12 @@ class Guard:
         if missing is not None:
             return missing
 
-        enrolled = (holder for holder in self._placement.staying(removal.holders) if holder.enrolled)
-        has_trusted_copy = are_enough(Purpose.TRUST, self._placement.with_bucket(record, enrolled))
+        enrolled = (holder for holder in self._placement.staying_members(removal.holders) if holder.enrolled)
+        has_trusted_copy = are_enough(Purpose.TRUST, self._placement.copies_with_bucket(record, enrolled))
         if self._rules.myself().enrolled and not has_trusted_copy:
             return Unmet.ONLY_TOKEN_NODES
 
-        replacements = self._rules.ranking.leading(record)
+        replacements = self._rules.ranking.leading_versions(record)
         if not is_disk_full:
             replacements = replacements[:1]  # Only the winner will do.
         if not any(self._choice.is_readable(replacement) for replacement in replacements):
@@ -472,7 +472,7 @@ class Guard:
 
         # Its undo copies would go with it, and may be the only step back. `history/undo_copies.py` decides
         # about them first.
-        if any(Claim.UNDO in claims for claims in self._versions.claims(record.key).values()):
+        if any(Claim.UNDO in claims for claims in self._versions.held_with_claims(record.key).values()):
             return Unmet.WANTED_HERE
         return None
 
@@ -492,10 +492,10 @@ class Guard:
     def _missing_pledges(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
         """Return why the pledged copies and the bucket's are not enough for `purpose`; None if they are."""
         record = removal.record
-        holders = self._placement.staying(removal.holders)
+        holders = self._placement.staying_members(removal.holders)
         lack = shortfall(
             purpose,
-            self._placement.with_bucket(record, holders),
+            self._placement.copies_with_bucket(record, holders),
             target=self._rules.settings.copies_of(record.kind),
             is_ephemeral=self._rules.myself().ephemeral,
         )
@@ -521,7 +521,7 @@ class Guard:
         if self.claims(record, now) & NEEDS_OWN_FILE:
             return False
         is_ours_to_upload = uploads and self._placement.bucket.takes(record.kind)
-        if is_ours_to_upload and not self._placement.in_bucket(record) & READABLE_BUCKET:
+        if is_ours_to_upload and not self._placement.bucket_evidence(record) & READABLE_BUCKET:
             return False
         return any(self._placement.is_lasting(holder) for holder in self.other_holders(record))
 
@@ -543,15 +543,15 @@ class Guard:
 
     # --- what other nodes can stand in for --------------------------------------------------------
 
-    def needs_exact(self, record: Record) -> bool:
+    def needs_exact_version(self, record: Record) -> bool:
         """Return whether only this very version, and no later one, can stand in for our copy."""
         if self._versions.visible(record.key) != record:
             return True  # It is an older version, which we keep beside the visible one.
-        if self._versions.is_to_keep(record):
+        if self._versions.is_kept_when_superseded(record):
             return True  # It is about to become such a version.
         return record.life.offloaded or self._placement.is_irreplaceable(record)
 
-    def irreplaceable(self) -> list[tuple[Record, Record]]:
+    def irreplaceable_copies(self) -> list[tuple[Record, Record]]:
         """Return (our copy, the artifact's newest record) for each copy with data that the newest may lack.
 
         We hold version 3 of a database, and version 4 has deleted some games. Copies of 4 on other nodes
@@ -570,10 +570,10 @@ class Guard:
 
     def other_holders(self, record: Record) -> list[PeerId]:
         """Return the living members on other disks, not leaving, known to have our copy's data."""
-        # A damaged database is not visible until it is repaired, so `needs_exact` mistakes it for an older
-        # version. A later version with its games can still stand in for it.
+        # A damaged database is not visible until it is repaired, so `needs_exact_version` mistakes it for an
+        # older version. A later version with its games can still stand in for it.
         awaits_repair = KINDS[record.kind].has_games and not self._inventory.holds(record)
-        is_exact = self.needs_exact(record) and not awaits_repair
+        is_exact = self.needs_exact_version(record) and not awaits_repair
         stand_ins = self._placement.stand_ins(record, is_exact)
         return [peer for peer, stand_in in stand_ins.items() if stand_in.is_known]
 

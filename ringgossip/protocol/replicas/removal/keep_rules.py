@@ -33,8 +33,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, LimitsReached, Out
+from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.policy.eligibility import No
-from ringgossip.protocol.policy.wanting import wanted_kinds
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
@@ -111,7 +111,7 @@ class KeepRules:
             crossed_expected = windows.expected.advance(self._wall_ms)
             self._on_limit_crossed(kind, crossed_held, crossed_expected, now)
 
-    def admitted(self, record: Record, now: float) -> None:
+    def on_record_admitted(self, record: Record, now: float) -> None:
         """Handle another node's new record: note when we first saw it."""
         self.tick(now)
         if self._has_plausible_time(record):
@@ -127,11 +127,11 @@ class KeepRules:
         """Return whether a record has a publication time, and that time is not in the future."""
         return 0 < record.life.published_at <= self._wall_ms + _CLOCK_TOLERANCE
 
-    def archived(self, key: ArtifactKey) -> None:
+    def on_record_archived(self, key: ArtifactKey) -> None:
         """Forget the first-seen times of an ended artifact, whose record has moved from memory to disk."""
         self._first_seen.pop(key, None)
 
-    def gone(self, record: Record) -> Out:
+    def on_copy_dropped(self, record: Record) -> Out:
         """Forget when we first saw a version that we no longer hold, unless it is the catalog's newest.
 
         The time on disk is cleared once we have no visible version of the artifact.
@@ -211,9 +211,9 @@ class KeepRules:
         for key_hash in self._unsorted.take(self._timing.scan_batch):
             record = self._catalog.in_memory(key_hash)
             if record is not None:
-                self.changed(record.key, now)
+                self.on_artifact_changed(record.key, now)
 
-    def changed(self, key: ArtifactKey, now: float) -> None:
+    def on_artifact_changed(self, key: ArtifactKey, now: float) -> None:
         """Update the windows after a change of an artifact's record, rank, pin, or copies here.
 
         The *rank* matters when several authors publish one name, such as `best.pth`: this node may no longer
@@ -228,7 +228,7 @@ class KeepRules:
         held: list[Dated] = []
         expected: list[Dated] = []
         if not self._is_exempt(key):
-            claims_by_copy = self._versions.claims(key)
+            claims_by_copy = self._versions.held_with_claims(key)
             held = [
                 self._dated(record) for record, claims in claims_by_copy.items() if claims & _COUNTED_CLAIMS
             ]
@@ -254,9 +254,9 @@ class KeepRules:
         newest = self._catalog.in_memory(key.hash)
         if newest is None or self._catalog.unlisted(newest):
             return None
-        if self._placement.current(newest) is None:
+        if self._placement.current_version(newest) is None:
             return None  # It is lost.
-        # `takes` checks only our role, `want:`, filters and the rank. Unlike `wanting`, it ignores `keep:`,
+        # `takes` checks only our role, `want:`, filters and the rank. Unlike `our_verdict`, it ignores `keep:`,
         # so the windows do not depend on their own result.
         if not self._rules.takes(newest):
             return None
@@ -322,9 +322,9 @@ class KeepRules:
         """
         if self._catalog.get(record.key) != record or self._placement.is_unplaced(record):
             return False
-        # `wanting` is the policy's final decision. Its refusal has the code "evicted" if `keep:` excludes the
+        # `our_verdict` is the policy's final decision. Its refusal has the code "evicted" if `keep:` excludes the
         # version or we have evicted it before, and neither a user nor `deliver:` needs it.
-        verdict = self._wants.wanting(record)
+        verdict = self._wants.our_verdict(record)
         return isinstance(verdict, No) and verdict.code == "evicted"
 
     def next_wakeup(self) -> float:
@@ -378,7 +378,7 @@ class KeepRules:
         window = self._windows[record.kind].expected
         return record in window.beyond or window.excludes(self._dated(record))
 
-    def kept_away(self, now: float) -> dict[str, int]:
+    def count_left_to_others(self, now: float) -> dict[str, int]:
         """Return for each kind how many artifacts this node lacks because of `keep:`.
 
         The result may be slightly stale: it is cached for a time that grows with the records to scan.

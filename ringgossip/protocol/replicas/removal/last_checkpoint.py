@@ -113,8 +113,8 @@ class LastCheckpoints:
         files. A file that has expired or was withdrawn counts only if we still hold a version of it.
         """
         if self._catalog.unlisted(newest):
-            return bool(self._versions.held(newest.key))
-        is_awaited = self._wants.awaits(newest) and not self._versions.is_ours(newest)
+            return bool(self._versions.claimed_versions(newest.key))
+        is_awaited = self._wants.wants_now_or_later(newest) and not self._versions.is_ours(newest)
         return self._inventory.holds(newest) or not is_awaited
 
     def _replacements(self, record: Record, withdrawal: Record) -> list[Record]:
@@ -209,10 +209,10 @@ class LastCheckpoints:
             """
             key = like._replace(name=name)
             newest = self._catalog.get(key)
-            held = sorted(self._versions.held(key), key=lambda record: -record.sequence)
+            held = sorted(self._versions.claimed_versions(key), key=lambda record: -record.sequence)
             if newest is not None and newest.withdrawn:
                 return [newest, *held]
-            is_expected = newest is None or self._wants.awaits(newest)
+            is_expected = newest is None or self._wants.wants_now_or_later(newest)
             if not held and not is_expected:
                 return None
             return held

@@ -80,11 +80,11 @@ class OffloadVerification:
 
     # --- the requester --------------------------------------------------------------------------
 
-    def eligible(self, kind: str, record: Record | None = None) -> list[Candidate]:
+    def eligible_members(self, kind: str, record: Record | None = None) -> list[Candidate]:
         """Return the staying, lasting members that hold or may take a copy."""
         me = self._rules.myself()
         eligible = []
-        for member in self._placement.staying(self._membership.alive()):
+        for member in self._placement.staying_members(self._membership.alive()):
             if member.ephemeral:
                 continue
             has_copy = record is not None and self._replica_map.has_copy(member.peer, record)
@@ -93,22 +93,22 @@ class OffloadVerification:
                 eligible.append(member)
         return eligible
 
-    def verified(self, check: Check) -> list[Candidate]:
+    def verified_holders(self, check: Check) -> list[Candidate]:
         """Return one member for each disk on which the version was verified and still is."""
         by_disk = {node.place: node for node in self._eligible_holders(check) if check.answers.get(node.peer)}
         return list(by_disk.values())
 
     def _eligible_holders(self, check: Check) -> list[Candidate]:
         record = check.record
-        eligible = self.eligible(record.kind, record)
+        eligible = self.eligible_members(record.kind, record)
         return [node for node in eligible if self._replica_map.has_copy(node.peer, record)]
 
     def advance(self, check: Check, now: float) -> Out:
         """Return the next messages that work toward `check.copies` verified copies on different disks.
 
         Holders get a request to verify, which is repeated every `_REPEAT` seconds. While there are too few,
-        other members get an offer to download the version. Call this until `verified` returns enough, then
-        call `end`.
+        other members get an offer to download the version. Call this until `verified_holders` returns enough,
+        then call `end`.
         """
         if check not in self._checks:
             self._checks.append(check)
@@ -116,7 +116,7 @@ class OffloadVerification:
         still_holding = {holder.peer for holder in holders}
         check.answers = {peer: granted for peer, granted in check.answers.items() if peer in still_holding}
         # The disks that have verified the version, or are expected to. No more than needed are asked.
-        disks = {holder.place for holder in self.verified(check)}
+        disks = {holder.place for holder in self.verified_holders(check)}
         time_to_hash = check.record.size / _MIN_HASH_RATE
         out: Out = []
         for holder in holders:
@@ -157,7 +157,7 @@ class OffloadVerification:
 
     def _offer(self, check: Check, count: int) -> Out:
         """Offer the version to up to `count` more eligible members; start over once all have had an offer."""
-        eligible = {node.peer: None for node in self.eligible(check.record.kind, check.record)}
+        eligible = {node.peer: None for node in self.eligible_members(check.record.kind, check.record)}
         # `Offering.offer` skips the peers in `check.offered`, and adds those to which it makes an offer.
         ineligible = {peer: None for peer in self._membership.alive() if peer not in eligible}
         check.offered = check.offered | ineligible
@@ -189,7 +189,7 @@ class OffloadVerification:
         if entry in self._hashing:
             self._hashing[entry][sender] = None
             return []
-        record = self._versions.stays(entry)
+        record = self._versions.staying_version(entry)
         if record is None:
             return self._unsent.say(sender, Verified(entry, granted=False))
         if len(self._hashing) >= _MAX_HASHING:
@@ -197,7 +197,7 @@ class OffloadVerification:
         self._hashing[entry] = {sender: None}
         return [VerifyCopy(record)]
 
-    def hashed(self, record: Record, intact: bool, now: float) -> Out:
+    def on_copy_hashed(self, record: Record, intact: bool, now: float) -> Out:
         """Answer all peers that are waiting for this version's verification.
 
         The answer is yes only if the copy is `intact`, and we can pledge it.
@@ -205,7 +205,7 @@ class OffloadVerification:
         entry = entry_of(record)
         granted = False
         if intact:
-            granted = self._eviction.pledge_verified(record, now)
+            granted = self._eviction.pledge_verified_copy(record, now)
         out: Out = []
         for requester in self._hashing.pop(entry, {}):
             out += self._unsent.say(requester, Verified(entry, granted))

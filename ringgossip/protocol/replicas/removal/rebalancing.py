@@ -17,7 +17,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
-from ringgossip.protocol.policy.wanting import selects
+from ringgossip.protocol.policy.census import selects
 from ringgossip.wire.messages import Offer
 
 _PRIORITY: Final = "background"  # It tells these offers from those of repair.
@@ -46,14 +46,14 @@ class Rebalancing:
         self._freed_bytes = 0  # since that reading
         self._returned: dict[bytes, _Returns] = {}  # by record hash
 
-    def disk_measured(self) -> None:
+    def on_disk_measured(self) -> None:
         """Count from a new reading of the disk."""
         wanted = self._context.transfer.wanted
         self._accepted = {record: None for record in self._accepted if wanted(record.key) is not None}
         self._accepted_bytes = sum(record.size for record in self._accepted)
         self._freed_bytes = 0
 
-    def removed(self, record: Record) -> None:
+    def on_copy_dropped(self, record: Record) -> None:
         """Count the room of a copy that is gone."""
         self._freed_bytes += record.size
 
@@ -87,7 +87,7 @@ class Rebalancing:
 
     def _peers_with_room(self, record: Record) -> list[PeerId]:
         """Return the members that lack a version only because of their own `keep:`, and are not crowded."""
-        holders = self._placement.confirmed(record)
+        holders = self._placement.other_holders(record)
         peers = []
         for member in self._placement.receivers(record):
             has_reached_limit = record.kind in member.limits
@@ -97,7 +97,7 @@ class Rebalancing:
                 peers.append(member.peer)
         return peers
 
-    def accepts(self, record: Record, offer: Offer, now: float) -> bool:
+    def try_accept(self, record: Record, offer: Offer, now: float) -> bool:
         """Note an offer of a version that we lack; return False if it would only move it to a full disk."""
         is_rebalancing = not offer.asked and PRIORITIES[offer.priority] == _PRIORITY
         if is_rebalancing and offer.backup and record not in self._accepted:

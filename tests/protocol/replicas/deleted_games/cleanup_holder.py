@@ -25,9 +25,9 @@ class Holder(Node):
         return self.last
 
     def receive(self, record):
-        keeps = self.m.clean_ups.finalising(record).keep_predecessor
-        assert keeps == self.m.versions.keeps_visible(record)
-        self.m.versions.became_visible(record, keeps, 0.0)
+        keeps = self.m.hidden_deletions.finalise_download(record).keep_predecessor
+        assert keeps == self.m.versions.keeps_visible_as_predecessor(record)
+        self.m.versions.on_version_completed(record, keeps, 0.0)
         return keeps
 
     def begin(self, now=0.0, reserved=10**12):

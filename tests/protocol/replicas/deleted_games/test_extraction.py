@@ -51,14 +51,14 @@ def test_oldest_predecessor_goes_for_its_extract_and_the_next_version():
     assert job[:2] == (node.first, node.second)
     node.cores["here"].extracted(job, node.extract(), 0.0)
     assert node.m.versions.predecessors() == [node.second]
-    assert not node.m.inventory.retained and not node.m.earlier.wants(node.first)
+    assert not node.m.inventory.retained and not node.m.older_version_repair.wants(node.first)
 
 
 def test_disk_that_the_second_copy_stopped_resumes_below_the_upper_limit():
     node = Holder()
 
     def receives_at(percent, now):
-        node.m.rules.disk_changed(DiskUse(percent * 10**8, (100 - percent) * 10**8), now)
+        node.m.rules.on_disk_measured(DiskUse(percent * 10**8, (100 - percent) * 10**8), now)
         return node.m.rules.fits("games", 0)
 
     assert not receives_at(73, 0.0) and not receives_at(66, 0.0)
@@ -83,15 +83,15 @@ def test_offered_predecessors_are_extracted_once_all_are_here_unless_a_program_a
     node = Holder()
     offered = node.first, node.second
     for record in offered:
-        node.m.versions.lost(record)
-        node.m.earlier.fetch(record, 0.0)
+        node.m.versions.on_copy_lost(record)
+        node.m.older_version_repair.fetch(record, 0.0)
     if is_requested:
         node.m.older_versions.fetch(node.first, 0.0)
     for now, record in enumerate(offered):
-        node.m.earlier.wake(now)
+        node.m.older_version_repair.wake(now)
         assert node.begin(now) is None
-        node.m.versions.became_visible(record, False, now)
-    node.m.earlier.wake(2.0)
+        node.m.versions.on_version_completed(record, False, now)
+    node.m.older_version_repair.wake(2.0)
     assert node.begin(2.0).predecessor == (node.second if is_requested else node.first)
 
 
@@ -104,9 +104,9 @@ def test_leaving_node_extracts_nothing():
 @pytest.mark.parametrize(
     "meanwhile",
     [
-        lambda node, extract: node.m.versions.lost(extract),
+        lambda node, extract: node.m.versions.on_copy_lost(extract),
         lambda node, extract: node.withdraw(extract),
-        lambda node, extract: (node.version(20), node.m.versions.lost(node.second)),
+        lambda node, extract: (node.version(20), node.m.versions.on_copy_lost(node.second)),
         lambda node, extract: node.guard.pledge(node.first, 9.0, 0.0),
         lambda node, extract: node.m.versions.lease(node.first, 0.0),
         lambda node, extract: node.m.versions.retain(node.first),
@@ -123,7 +123,7 @@ def test_predecessor_stays_if_anything_changed_during_the_work(meanwhile):
 @pytest.mark.parametrize("is_final", [False, True])
 def test_failure_is_reported_and_does_not_hold_up_other_versions(is_final):
     node = Holder()
-    node.extraction.failed(node.begin(), "no such collation", 0.0, is_final=is_final)
+    node.extraction.on_job_failed(node.begin(), "no such collation", 0.0, is_final=is_final)
     assert node.begin(1.0).predecessor == node.second and node.warns()
     assert node.begin(100.0).predecessor == (node.second if is_final else node.first)
 
@@ -132,7 +132,7 @@ def test_failure_against_a_half_written_successor_is_not_final():
     node = Holder()
     job = node.begin()
     node.m.versions.retain(half_written := replace(job.successor, size=0))
-    node.extraction.failed(job._replace(successor=half_written), "too large", 0.0, is_final=True)
+    node.extraction.on_job_failed(job._replace(successor=half_written), "too large", 0.0, is_final=True)
     assert node.begin(1.0) == job
 
 
@@ -140,7 +140,7 @@ def test_backup_copy_stays_only_while_its_predecessors_can_be_compared_with_it()
     node = Holder(want=())
     assert node.obstacle(node.third, Cause.NO_ROOM, "lasting") == Claim.UNCOMPARED
     for _ in range(2):
-        node.extraction.failed(node.begin(), "too large", 0.0, is_final=True)
+        node.extraction.on_job_failed(node.begin(), "too large", 0.0, is_final=True)
     node.begin()
     assert not node.obstacle(node.third, Cause.NO_ROOM, "lasting")
 
@@ -156,9 +156,13 @@ def test_version_without_a_whole_successor_is_reported():
 def test_extract_ends_as_its_source_does(end, expired):
     node = Holder()
     node.extract()
-    assert not node.extraction.end_outdated(1000.0)
+    assert not node.extraction.end_outdated_extracts(1000.0)
     node.withdraw(node.third, **end)
-    signed = [effect.record for effect in node.extraction.end_outdated(1000.0) if isinstance(effect, Persist)]
+    signed = [
+        effect.record
+        for effect in node.extraction.end_outdated_extracts(1000.0)
+        if isinstance(effect, Persist)
+    ]
     assert [record.life.expired for record in signed if record.withdrawn] == expired
 
 
@@ -177,7 +181,7 @@ def test_extract_is_pledged_for_its_predecessor_while_a_later_version_is_here():
     node.cores["here"].extracted(job, extract, 0.0)
     request = PledgeWanted(entry_of(node.first), True), node.cores["spot"].me, 0.0
     assert node.m.eviction.receive(*request)[0].copies == ((entry_of(node.first), extract),)
-    node.m.versions.lost(node.third)
+    node.m.versions.on_copy_lost(node.third)
     assert not node.m.eviction.receive(*request)[0].message.granted
 
 

@@ -52,7 +52,7 @@ def test_frequent_deletions_of_recent_games_keep_a_bounded_number_of_copies():
 
 def test_version_arrives_with_a_warning_if_the_store_has_no_room_for_both():
     node = Holder(disk=FULL)
-    assert node.m.clean_ups.finalising(node.roll()).keep_predecessor
+    assert node.m.hidden_deletions.finalise_download(node.roll()).keep_predecessor
     node.cores["here"].rejected(node.last, "no room", False, 0.0)
     assert not node.receive(node.last) and node.warns()
     node.m.rules.disk = ROOMY
@@ -73,7 +73,7 @@ def test_predecessor_stays_if_more_of_its_games_are_deleted_during_a_comparison(
     node = Holder()
     node.receive(node.roll())
     job = node.begin()
-    node.m.clean_ups.finalising(node.roll())
+    node.m.hidden_deletions.finalise_download(node.roll())
     node.cores["here"].extracted(job, None, 0.0)
     assert node.kept() == [1] and node.begin(1.0) is None
     assert node.obstacle(node.first, Cause.REDUNDANT, within=(job.successor,)) == Unmet.NOT_CONTAINED
@@ -140,9 +140,9 @@ def test_changed_replicas_cost_one_copy_per_turn_and_do_not_pile_up(games, posit
 @pytest.mark.parametrize(("percent", "keeps"), [(50, True), (65, False)])
 def test_author_keeps_unsent_games_only_well_below_its_limits(percent, keeps):
     node = Holder(disk=DiskUse(used=percent * 10**9, free=(100 - percent) * 10**9))
-    node.m.unsent_versions.published(node.hold("own.db", "games", by="here"), 0.0)
+    node.m.unsent_versions.on_version_published(node.hold("own.db", "games", by="here"), 0.0)
     record = node.sign("own.db", "games", by="here", deleted_games=1, deleted_since=1)
-    assert node.m.clean_ups.persisting(record)[-1].keep_predecessor == keeps
+    assert node.m.hidden_deletions.persist_own_version(record)[-1].keep_predecessor == keeps
     assert node.warns() != keeps
 
 
@@ -156,8 +156,8 @@ def test_collector_takes_another_holders_turn_only_if_it_missed_it_and_has_room(
         versions += [node.roll() for _ in range(step)]
         node.receive(node.last)
     node.m.rules.disk = disk
-    assert node.m.clean_ups.consider_offer(versions[14], node.last) == refusal
-    assert (node.m.clean_ups._database(node.last.key).not_kept is not None) == (refusal == "disk")
+    assert node.m.hidden_deletions.consider_offer(versions[14], node.last) == refusal
+    assert (node.m.hidden_deletions._database(node.last.key).not_kept is not None) == (refusal == "disk")
 
 
 def test_collector_does_not_fetch_again_a_turn_that_it_has_evicted():
@@ -165,7 +165,7 @@ def test_collector_does_not_fetch_again_a_turn_that_it_has_evicted():
     for _ in range(10):
         node.roll()
     node.receive(node.last)
-    node.m.versions.lost(node.first, let_go=True)
-    assert node.m.earlier.wants(node.first)
-    node.m.earlier.removed(RemoveCopy(node.first, Cause.KEEP, "it is beyond `keep:`"))
-    assert not node.m.earlier.wants(node.first)
+    node.m.versions.on_copy_lost(node.first, let_go=True)
+    assert node.m.older_version_repair.wants(node.first)
+    node.m.older_version_repair.on_copy_removed(RemoveCopy(node.first, Cause.KEEP, "it is beyond `keep:`"))
+    assert not node.m.older_version_repair.wants(node.first)

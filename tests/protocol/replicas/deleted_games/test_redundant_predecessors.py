@@ -40,9 +40,9 @@ class Holder(Node):
             if isinstance(step, CompareGames):
                 reads += 1 + len(step.others)
                 missing = self.games[step.record].difference(*(self.games[one] for one in step.others))
-                out = self.predecessors.compared(tuple(missing)[:1], "", self.now)
+                out = self.predecessors.on_games_compared(tuple(missing)[:1], "", self.now)
             else:
-                self.versions.lost(step.record)
+                self.versions.on_copy_lost(step.record)
                 out = self.predecessors.wake(self.now)
         return reads
 

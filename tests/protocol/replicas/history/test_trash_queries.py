@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from ringgossip.content.record import Life, Record
-from ringgossip.protocol.replicas.holdings.inventory import LEASE
+from ringgossip.protocol.replicas.holdings.inventory import LEASE_SECONDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import HistoryWanted
@@ -33,7 +33,9 @@ def save(world: World, times: int, author: int = TRAINER, kind: str = "models") 
 
 def recall(world: World, requester: int, record: Record) -> None:
     query = HistoryWanted(1, record.kind, "", record.name.encode(), record.sequence, 0)
-    act(world, HOLDER, lambda m, now: m.recall.answer(query, core(world, requester).me, now))
+    act(
+        world, HOLDER, lambda m, now: m.trash_queries.on_history_wanted(query, core(world, requester).me, now)
+    )
 
 
 def trash(world: World) -> list[Record]:
@@ -51,7 +53,7 @@ def test_recall_needs_the_right_to_read(reads, is_recalled) -> None:
 def test_member_that_queries_nonstop_blocks_only_itself() -> None:
     world = cluster()
     save(world, 3)
-    answer, now = core(world, HOLDER).machines.recall.answer, world.nodes[HOLDER].clock()
+    answer, now = core(world, HOLDER).machines.trash_queries.on_history_wanted, world.nodes[HOLDER].clock()
     query = HistoryWanted(1, "models", "", b"", 0, 0)
     assert not all(answer(query, core(world, PLAYER).me, now) for _ in range(200_000))
     assert answer(query, core(world, TRAINER).me, now)
@@ -63,7 +65,7 @@ def test_repeated_recalls_keep_nothing_beyond_the_budget() -> None:
     recall(world, PLAYER, old := trash(world)[0])
     save(world, 5)
     assert old not in trash(world) and world.nodes[HOLDER].disk.holds(old.key, old.sequence)
-    for _ in range(int((LEASE + 60) / 0.25)):
+    for _ in range(int((LEASE_SECONDS + 60) / 0.25)):
         recall(world, PLAYER, old)
         world.run(0.25)
     assert not core(world, HOLDER).query.holds(old) and old not in trash(world)

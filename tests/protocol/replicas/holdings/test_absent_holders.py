@@ -120,7 +120,7 @@ def test_backup_that_has_long_stopped_following_is_no_safety(monkeypatch) -> Non
     world.leave(TRAINER)
     world.run(2.0)
     author = core(world, AUTHOR)
-    assert not author.machines.wants.awaited(author.query.record(KEY))
+    assert not author.machines.wants.awaited_holders(author.query.record(KEY))
 
 
 @pytest.mark.parametrize("why", ["ephemeral", "drained", "retired"])
@@ -224,7 +224,7 @@ def report(world: World, sender: int, absent: PeerId) -> list[PeerId]:
     author, message = core(world, AUTHOR), AbsentHolder(absent, 0, KEY.hash[:ABSENT_KEY_BYTES])
     act(world, sender, lambda m, now: m.context.unsent.say(author.me, message))
     world.run(0.1)
-    return author.machines.awaiting.holders(author.query.record(KEY))
+    return author.machines.absent_holders.awaited_holders(author.query.record(KEY))
 
 
 def fleet_after_a_restart() -> tuple[World, PeerId]:

@@ -13,7 +13,7 @@ from ringgossip.protocol.peer import on_copies
 from ringgossip.protocol.peer.verbs import gc
 from ringgossip.protocol.replicas.deleted_games import extraction
 from ringgossip.protocol.replicas.holdings.claims import TEXTS, Claim, public_name
-from ringgossip.protocol.replicas.holdings.inventory import LEASE
+from ringgossip.protocol.replicas.holdings.inventory import LEASE_SECONDS
 from ringgossip.protocol.requests.answers import GcRequest
 from tests.helpers.manual import table_rows
 from tests.protocol.replicas.guarded_node import FUTURE, PAST, SERIES, Node
@@ -59,7 +59,7 @@ def previous(node, **terms):
 
 def only_one_left(node):
     first = node.hold()
-    node.m.versions.lost(node.hold())
+    node.m.versions.on_copy_lost(node.hold())
     return first
 
 
@@ -78,9 +78,9 @@ def last_of_series(node):
 def set_aside(node):
     record = node.count_out(node.hold(series=SERIES), undoable=True)
     successor = node.hold("b", series=SERIES)
-    node.m.expiry.check(record, 0.0)
+    node.m.expiry.schedule_sweep_for(record, 0.0)
     node.m.expiry.wake(1.0)
-    node.m.versions.lost(successor)
+    node.m.versions.on_copy_lost(successor)
     return record
 
 
@@ -96,7 +96,7 @@ def database(node, games=9, **terms):
 
 def uncompared(node, **terms):
     database(node, 9, **terms)
-    node.guard.collector_read([successor := database(node, 8, **terms)])
+    node.guard.on_collector_read([successor := database(node, 8, **terms)])
     return successor
 
 
@@ -230,8 +230,8 @@ def fetched_to_read(node, **terms):
     first = node.know(offloaded=True)
     node.hold(**terms)
     node.m.versions.lease(first, 0.0)
-    node.m.versions.became_visible(first, False, 0.0)
-    node.m.versions._end_leases(LEASE)
+    node.m.versions.on_version_completed(first, False, 0.0)
+    node.m.versions._end_leases(LEASE_SECONDS)
     return first
 
 
@@ -359,7 +359,7 @@ def test_explain_names_older_versions_and_only_the_removals_that_they_stop(node)
 
 def test_expired_copy_goes_soon_after_its_last_download(node):
     record = pulled(node, node.hold(**PAST))
-    node.m.expiry.check(record, 0.0)
+    node.m.expiry.schedule_sweep_for(record, 0.0)
     assert not node.m.expiry.wake(1.0)
     node.m.versions.release(record)
     assert [removal.record for removal in node.m.expiry.wake(node.m.expiry.next_wakeup())] == [record]
@@ -369,13 +369,13 @@ def test_pledge_from_before_its_expiry_does_not_keep_a_checkpoint_that_is_set_as
     record = pledged(node, node.hold(series=SERIES))
     node.count_out(record, undoable=True)
     node.hold("b", series=SERIES)
-    node.m.expiry.check(record, 0.0)
+    node.m.expiry.schedule_sweep_for(record, 0.0)
     node.m.expiry.wake(1.0)
     assert node.guard.claims(record, 1.0) == Claim.SET_ASIDE | Claim.NEWEST
 
 
 def test_last_checkpoint_is_reported_unless_a_successor_is_listed(node):
-    node.m.expiry.check(last_of_series(node), 0.0)
+    node.m.expiry.schedule_sweep_for(last_of_series(node), 0.0)
     node.m.expiry.wake(1.0)
     assert [found.code for found in node.m.expiry.problems(1.0)] == ["left_behind"]
     node.know("b", series=SERIES)

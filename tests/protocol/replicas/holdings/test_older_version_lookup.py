@@ -12,7 +12,7 @@ from ringgossip.events import ArtifactLost, ArtifactShrank, VersionLost
 from ringgossip.protocol.core import LINK, Send
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.replicas.holdings import older_records
-from ringgossip.protocol.replicas.holdings.inventory import LEASE
+from ringgossip.protocol.replicas.holdings.inventory import LEASE_SECONDS
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.requests.answers import RollbackRequest
 from ringgossip.protocol.settings import RuleSettings
@@ -48,12 +48,12 @@ def on_disk(world: World, index: int) -> list[int]:
 def listed(world: World, index: int) -> dict[int, list[str]]:
     """Return the holders of each version, as one peer finds them."""
     peer = core(world, index)
-    act(world, index, lambda m, now: m.older_versions.request(KEY, now))
+    act(world, index, lambda m, now: m.older_versions.request_missing_records(KEY, now))
     world.run(0.1)
     assert world.run_until(lambda: not peer.machines.older_versions.is_pending(KEY), 20.0) is not None
     return {
         record.sequence: sorted(map(peer.machines.membership.name_of, holders))
-        for record, holders in peer.machines.older_versions.available(KEY)
+        for record, holders in peer.machines.older_versions.available_versions(KEY)
     }
 
 
@@ -61,7 +61,7 @@ def version(world: World, index: int, sequence: int) -> Record:
     listed(world, index)
     return next(
         one
-        for one, _ in core(world, index).machines.older_versions.available(KEY)
+        for one, _ in core(world, index).machines.older_versions.available_versions(KEY)
         if one.sequence == sequence
     )
 
@@ -71,7 +71,7 @@ def fetch(world: World, index: int, record: Record) -> None:
     for _ in range(120):
         act(world, index, lambda m, now: m.older_versions.fetch(record, now))
         world.run(0.5)
-        if record in peer.machines.versions.held(KEY):
+        if record in peer.machines.versions.claimed_versions(KEY):
             return
     raise AssertionError(f"version {record.sequence} did not arrive")
 
@@ -102,7 +102,7 @@ def test_a_peer_that_missed_versions_finds_them_without_changing_its_catalog() -
     world.run(20.0)
     late = core(world, 2)
     assert on_disk(world, 2) == [4], "older versions are not repaired"
-    assert [record.sequence for record, _ in late.machines.older_versions.available(KEY)] == [4]
+    assert [record.sequence for record, _ in late.machines.older_versions.available_versions(KEY)] == [4]
     root = late.machines.catalog.root
     assert listed(world, 2) == {4: ["n0", "n1", "n2"], 3: ["n1"], 2: ["n1"]}
     assert late.machines.catalog.root == root == core(world, 1).machines.catalog.root
@@ -129,7 +129,7 @@ def test_a_fetched_version_stays_beside_the_newest_until_its_lease_ends() -> Non
     publish(world, 1)
     assert (on_disk(world, 1), on_disk(world, 2)) == ([2, 3, 4], [1, 2, 3, 4])
     assert not told(world, 2, ArtifactShrank)
-    world.run(LEASE)
+    world.run(LEASE_SECONDS)
     assert on_disk(world, 2) == [2, 3, 4]
 
 
@@ -184,7 +184,7 @@ def test_a_record_with_a_false_signature_is_refused() -> None:
         for peer in (holder, core(world, 0)):
             patch.setattr(
                 peer.machines.older_versions,
-                "answer",
+                "on_versions_wanted",
                 lambda _, to: [Send(to, Records((forged.packed,)), LINK)],
             )
         assert list(listed(world, 2)) == [2]
@@ -198,7 +198,9 @@ def test_a_request_for_unknown_versions_gets_no_reply() -> None:
     unknown = entry_of(Origin().record(manifest_of(2, "unknown")))
     wrong_root = entry_of(version(world, 1, 1))[:40] + bytes(32)
     assert (
-        core(world, 1).machines.older_versions.answer(VersionsWanted(unknown + wrong_root), core(world, 0).me)
+        core(world, 1).machines.older_versions.on_versions_wanted(
+            VersionsWanted(unknown + wrong_root), core(world, 0).me
+        )
         == []
     )
 

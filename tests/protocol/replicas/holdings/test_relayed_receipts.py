@@ -14,7 +14,7 @@ from ringgossip.identity.member import Member, MemberState
 from ringgossip.protocol.core import Effect, LimitHit, Notice, Send
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.replicas.holdings import relayed_receipts
-from ringgossip.protocol.replicas.holdings.relayed_receipts import PASS_BURST, PASS_RATE, RelayedReceipts
+from ringgossip.protocol.replicas.holdings.relayed_receipts import RELAY_BURST, RELAY_RATE, RelayedReceipts
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.simulation.signer import Authority
 from ringgossip.wire.codec import encode
@@ -70,7 +70,7 @@ class Someone:
 
     def hold(self, record: Record, now: float) -> list[Relayed]:
         self.holds.append(record)
-        self.machine.held(record, now)
+        self.machine.on_copy_added(record, now)
         return words(self.machine.wake(now))
 
     def hear(self, word: Relayed, sender: PeerId, now: float = 1.0) -> tuple[list[Relayed], Holding | None]:
@@ -128,7 +128,7 @@ def test_replayed_report_is_rejected() -> None:
     alice, bob, _ = three()
     best = record("best.pth")
     [held] = bob.hold(best, 1.0)
-    bob.machine.dropped(best, 2.0)
+    bob.machine.on_copy_dropped(best, 2.0)
     [dropped] = words(bob.machine.wake(2.0))
     assert alice.hear(held, MIA)[1] is not None
     assert alice.hear(dropped, MIA)[1] == Holding(b"", entry_of(best))
@@ -158,9 +158,9 @@ def test_directly_linked_peers_do_not_use_a_relay() -> None:
 def test_relayed_message_other_than_holdings_is_rejected() -> None:
     alice, bob, _ = three()
     body = encode(Interest(bytes(32), True))
-    signed = bob.machine._signed(BOB, ALICE, 7, 7, 50, body)
+    signed = bob.machine._bytes_to_sign(BOB, ALICE, 7, 7, 50, body)
     assert alice.hear(Relayed(BOB, ALICE, 7, 50, body, SIGNERS["bob"].sign(signed)), MIA) == ([], None)
-    garbage = bob.machine._signed(BOB, ALICE, 7, 7, 51, b"\xc1")
+    garbage = bob.machine._bytes_to_sign(BOB, ALICE, 7, 7, 51, b"\xc1")
     assert alice.hear(Relayed(BOB, ALICE, 7, 51, b"\xc1", SIGNERS["bob"].sign(garbage)), MIA) == ([], None)
 
 
@@ -168,7 +168,7 @@ def test_relaying_is_rate_limited_per_sender() -> None:
     _, bob, mia = three()
     [word] = bob.hold(record("best.pth"), 1.0)
     passed = sum(bool(mia.hear(word, BOB, now=1.0 + n / 1000)[0]) for n in range(10_000))
-    assert passed <= (PASS_BURST + 10 * PASS_RATE) / 4096 + 1
+    assert passed <= (RELAY_BURST + 10 * RELAY_RATE) / 4096 + 1
     hit, _ = mia.machine.receive(word, BOB, 11.0)
     assert hit == [LimitHit(BOB, "messages that are passed on for it")]
     assert mia.hear(replace(word, sender=MALLORY), MALLORY, now=11.0)[0]
@@ -198,7 +198,7 @@ def test_digest_comparison_repairs_missed_and_stale_entries() -> None:
 def test_unsolicited_list_is_ignored() -> None:
     alice, bob, _ = three()
     body = encode(HoldingsList(True, True, entry_of(record("best.pth"))))
-    signed = bob.machine._signed(BOB, ALICE, 7, 7, 1, body)
+    signed = bob.machine._bytes_to_sign(BOB, ALICE, 7, 7, 1, body)
     assert alice.hear(Relayed(BOB, ALICE, 7, 1, body, SIGNERS["bob"].sign(signed)), MIA) == ([], None)
 
 
@@ -249,7 +249,7 @@ def test_excess_silent_holders_are_queried_a_few_per_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(relayed_receipts, "MAX_HOLDERS", 1)
-    monkeypatch.setattr(relayed_receipts, "_FEW", 1)
+    monkeypatch.setattr(relayed_receipts, "_MIN_QUERIED", 1)
     alice = Someone("alice", MIA)
     alice.counted = [BOB, MALLORY]
     asked = [[word.to for word in words(alice.machine.wake(alice.machine.next_wakeup()))] for _ in range(40)]

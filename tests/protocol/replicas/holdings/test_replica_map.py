@@ -40,11 +40,11 @@ class Keeper:
         if self.inventory.holds(record):
             return []
         self.inventory.add(record)
-        return self.replica_map.held(record, [] if origin is None else [origin], now)
+        return self.replica_map.on_copy_added(record, [] if origin is None else [origin], now)
 
     def drop(self, record: Record, now: float, origin: PeerId | None = None) -> Out:
         self.inventory.remove(record)
-        return self.replica_map.dropped(record, [] if origin is None else [origin], now)
+        return self.replica_map.on_copy_dropped(record, [] if origin is None else [origin], now)
 
 
 def talk(one: Keeper, other: Keeper, out: Out, now: float) -> list[bytes]:
@@ -69,7 +69,7 @@ def talk(one: Keeper, other: Keeper, out: Out, now: float) -> list[bytes]:
 def test_copies_still_count_while_a_long_list_arrives() -> None:
     holder, replicas = PeerId(b"a" * 16), Keeper("b", 2, []).replica_map
     first, last, gone = RECORDS[0:6:2]
-    replicas.note(Holding(b"".join(map(entry_of, (first, last, gone))), b""), holder)
+    replicas.apply_announcement(Holding(b"".join(map(entry_of, (first, last, gone))), b""), holder)
     replicas.receive(HoldingsDigest(2, bytes(16)), holder, ON, 10.0)
     replicas.receive(HoldingsList(True, False, entry_of(first)), holder, ON, 10.0)
     assert replicas.holders(last) == [holder]
@@ -98,20 +98,20 @@ def test_replica_maps_converge_after_any_history(seed: int, mine: list[Record], 
                 out = one.drop(record, now)
             case 3 if linked:
                 linked = False
-                alice.replica_map.link_broken(bob.me)
-                bob.replica_map.link_broken(alice.me)
+                alice.replica_map.on_link_broken(bob.me)
+                bob.replica_map.on_link_broken(alice.me)
                 continue
             case 4 if not linked:
                 linked = True
-                talk(alice, bob, alice.replica_map.link_opened(bob.me, now), now)
-                out, one, other = bob.replica_map.link_opened(alice.me, now), bob, alice
+                talk(alice, bob, alice.replica_map.on_link_opened(bob.me, now), now)
+                out, one, other = bob.replica_map.on_link_opened(alice.me, now), bob, alice
             case _:
                 continue
         if linked:
             talk(one, other, out, now)
     if not linked:
-        talk(alice, bob, alice.replica_map.link_opened(bob.me, now), now)
-        talk(bob, alice, bob.replica_map.link_opened(alice.me, now), now)
+        talk(alice, bob, alice.replica_map.on_link_opened(bob.me, now), now)
+        talk(bob, alice, bob.replica_map.on_link_opened(alice.me, now), now)
     for _ in range(3):
         now += 320.0  # the digest interval grows from 30 seconds to five minutes
         for one, other in ((alice, bob), (bob, alice)):
@@ -124,7 +124,7 @@ def test_replica_maps_converge_after_any_history(seed: int, mine: list[Record], 
             later = any(
                 r.key == record.key and r.sequence >= record.sequence for r in one.inventory.versions()
             )
-            assert (one.me in other.replica_map.confirmed(record)) == later
+            assert (one.me in other.replica_map.holders_of_this_or_later(record)) == later
         (digest,) = one.replica_map.wake(now + 320.0)
         assert isinstance(digest, Send)
         assert other.replica_map.receive(digest.message, one.me, ON, now + 320.0) == ([], [])
@@ -134,25 +134,25 @@ def test_versions_with_the_same_sequence_have_separate_receipts() -> None:
     """Two contents share a sequence only at the maximum sequence or when the origin equivocates."""
     theirs, ours = (ORIGIN.record(manifest_of(1, text), "m", sequence=7) for text in ("theirs", "ours"))
     alice, bob = Keeper("a", 1, [theirs]), Keeper("b", 2, [])
-    talk(alice, bob, alice.replica_map.link_opened(bob.me, 0.0), 0.0)
-    assert bob.replica_map.confirmed(theirs) == [alice.me]
-    assert bob.replica_map.confirmed(ours) == []
+    talk(alice, bob, alice.replica_map.on_link_opened(bob.me, 0.0), 0.0)
+    assert bob.replica_map.holders_of_this_or_later(theirs) == [alice.me]
+    assert bob.replica_map.holders_of_this_or_later(ours) == []
 
 
 def test_copy_is_reported_once_across_comparisons() -> None:
     alice, bob = Keeper("a", 1, RECORDS[:3]), Keeper("b", 2, [])
-    assert len(talk(alice, bob, alice.replica_map.link_opened(bob.me, 0.0), 0.0)) == 3
-    bob.replica_map.link_opened(alice.me, 0.0)
+    assert len(talk(alice, bob, alice.replica_map.on_link_opened(bob.me, 0.0), 0.0)) == 3
+    bob.replica_map.on_link_opened(alice.me, 0.0)
     # An update was lost with the link. The full list is resent, and only the missed entry counts as new.
     alice.replica_map._linked.clear()
     alice.hold(RECORDS[3], 1.0)
-    again = talk(alice, bob, alice.replica_map.link_opened(bob.me, 50.0), 50.0)
+    again = talk(alice, bob, alice.replica_map.on_link_opened(bob.me, 50.0), 50.0)
     assert again == [entry_of(RECORDS[3])]
 
 
 def test_unsolicited_list_is_ignored() -> None:
     bob = Keeper("b", 2, [])
-    bob.replica_map.link_opened(PeerId(b"a" * 16), 0.0)
+    bob.replica_map.on_link_opened(PeerId(b"a" * 16), 0.0)
     entries = b"".join(map(entry_of, RECORDS))
     assert bob.replica_map.receive(HoldingsList(True, True, entries), PeerId(b"a" * 16), ON, 1.0) == ([], [])
     assert bob.replica_map.holders(RECORDS[0]) == []
@@ -161,7 +161,7 @@ def test_unsolicited_list_is_ignored() -> None:
 def test_list_replies_are_rate_limited() -> None:
     alice = Keeper("a", 1, RECORDS)
     bob = PeerId(b"b" * 16)
-    alice.replica_map.link_opened(bob, 0.0)
+    alice.replica_map.on_link_opened(bob, 0.0)
     assert len(alice.replica_map.receive(HoldingsWanted(), bob, ON, 1.0)[0]) == 1
     assert alice.replica_map.receive(HoldingsWanted(), bob, ON, 2.0)[0] == []
     assert len(alice.replica_map.receive(HoldingsWanted(), bob, ON, 6.1)[0]) == 1
@@ -181,7 +181,7 @@ def test_a_version_held_twice_is_announced_once_and_dropped_with_the_last() -> N
     alice, bob = Keeper("a", 1, []), PeerId(b"b" * 16)
     twin = ORIGIN.record(manifest_of(1, "0 1"), "0", metadata={"quality": 1})
     assert entry_of(twin) == entry_of(RECORDS[0])
-    alice.replica_map.link_opened(bob, 0.0)
+    alice.replica_map.on_link_opened(bob, 0.0)
     xor = alice.replica_map._own_xor
     assert alice.hold(RECORDS[0], 1.0) == alice.hold(twin, 1.0) == []
     after = alice.replica_map._own_xor.to_bytes(16, "big")
@@ -195,7 +195,7 @@ def test_a_version_held_twice_is_announced_once_and_dropped_with_the_last() -> N
 def test_origin_is_notified_immediately_and_others_in_batches() -> None:
     alice, bob, carol = Keeper("a", 1, RECORDS[:1]), PeerId(b"b" * 16), PeerId(b"c" * 16)
     for neighbour in (bob, carol):
-        alice.replica_map.link_opened(neighbour, 0.0)
+        alice.replica_map.on_link_opened(neighbour, 0.0)
     new, old = entry_of(RECORDS[1]), entry_of(RECORDS[0])
     assert alice.hold(RECORDS[1], 1.0, bob) == [Send(bob, Holding(new, b""), LINK)]
     assert alice.replica_map.wake(1.5) == []
@@ -217,7 +217,7 @@ def test_pending_updates_are_flushed_before_digests_and_lists() -> None:
 
     def with_news() -> tuple[ReplicaMap, float]:
         alice = Keeper("a", 1, [])
-        alice.replica_map.link_opened(bob, 0.0)
+        alice.replica_map.on_link_opened(bob, 0.0)
         compares_at = alice.replica_map.next_wakeup()
         alice.hold(RECORDS[0], compares_at - 0.5)
         return alice.replica_map, compares_at
@@ -225,7 +225,7 @@ def test_pending_updates_are_flushed_before_digests_and_lists() -> None:
     replica_map, now = with_news()
     assert said(replica_map.wake(now)) == [(bob, Holding)]
     replica_map, now = with_news()
-    assert said(replica_map.link_opened(carol, now)) == [(bob, Holding), (carol, HoldingsDigest)]
+    assert said(replica_map.on_link_opened(carol, now)) == [(bob, Holding), (carol, HoldingsDigest)]
     replica_map, now = with_news()
     assert said(replica_map.receive(HoldingsWanted(), bob, ON, now)[0]) == [
         (bob, Holding),
@@ -235,7 +235,7 @@ def test_pending_updates_are_flushed_before_digests_and_lists() -> None:
 
 def test_digest_interval_backs_off_until_a_change() -> None:
     alice, bob = Keeper("a", 1, []), PeerId(b"b" * 16)
-    alice.replica_map.link_opened(bob, 0.0)
+    alice.replica_map.on_link_opened(bob, 0.0)
     gaps = []
     for _ in range(5):
         now = alice.replica_map.next_wakeup()
@@ -251,7 +251,7 @@ def test_digest_interval_backs_off_until_a_change() -> None:
 
 def test_lost_update_is_detected_by_the_next() -> None:
     alice, bob = Keeper("a", 1, []), Keeper("b", 2, [])
-    alice.replica_map.link_opened(bob.me, 0.0)
+    alice.replica_map.on_link_opened(bob.me, 0.0)
     alice.hold(RECORDS[0], 1.0)
     assert alice.replica_map.wake(2.0) != []
     alice.hold(RECORDS[2], 3.0)
@@ -261,12 +261,12 @@ def test_lost_update_is_detected_by_the_next() -> None:
 def test_full_table_still_matches_the_digest(monkeypatch: MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.protocol.replicas.holdings.replica_map.MAX_PER_PEER", 3)
     one, other = Keeper("a", 1, RECORDS[:6]), Keeper("b", 2, [])
-    talk(one, other, one.replica_map.link_opened(other.me, 0.0), 0.0)
+    talk(one, other, one.replica_map.on_link_opened(other.me, 0.0), 0.0)
     assert sum(one.me in other.replica_map.holders(record) for record in RECORDS) == 3
     digest = HoldingsDigest(6, one.replica_map._own_xor.to_bytes(16, "big"))
     effects, added = other.replica_map.receive(digest, one.me, ON, 60.0)
     assert ([type(effect) for effect in effects], added) == ([LimitHit], [])  # and no request for a list
-    one.replica_map.link_opened(other.me, 60.0)
+    one.replica_map.on_link_opened(other.me, 60.0)
     for record in RECORDS[:4]:  # some fit in the table and some did not
         one.drop(record, 61.0)
     one.hold(RECORDS[6], 61.0)
@@ -278,9 +278,9 @@ def test_full_table_still_matches_the_digest(monkeypatch: MonkeyPatch) -> None:
 def test_limit_is_reported_if_a_record_announced_the_copy_before_the_link_opened(monkeypatch) -> None:
     monkeypatch.setattr("ringgossip.protocol.replicas.holdings.replica_map.MAX_PER_PEER", 0)
     alice, bob = PeerId(b"a" * 16), PeerId(b"b" * 16)
-    [digest] = Keeper("a", 1, RECORDS[:1]).replica_map.link_opened(bob, 0.0)
+    [digest] = Keeper("a", 1, RECORDS[:1]).replica_map.on_link_opened(bob, 0.0)
     bobs_map = Keeper("b", 2, []).replica_map
-    bobs_map.note(Holding(entry_of(RECORDS[0]), b""), alice)
+    bobs_map.apply_announcement(Holding(entry_of(RECORDS[0]), b""), alice)
     assert bobs_map.receive(digest.message, alice, ON, 1.0)[0] == [
         LimitHit(alice, "copies that it says it holds")
     ]
@@ -291,7 +291,7 @@ def test_peer_that_takes_over_a_slot_begins_with_unknown_holdings(monkeypatch: M
     gone, new, replicas = PeerId(b"a" * 16), PeerId(b"c" * 16), Keeper("b", 2, []).replica_map
     replicas.receive(HoldingsDigest(0, bytes(16)), gone, ON, 10.0)
     assert replicas.knows_holdings(gone)
-    replicas.note(Holding(entry_of(RECORDS[0]), b""), new)
+    replicas.apply_announcement(Holding(entry_of(RECORDS[0]), b""), new)
     assert not replicas.knows_holdings(new)
 
 
@@ -305,7 +305,7 @@ def listing(count: int) -> tuple[Keeper, Keeper]:
 @pytest.mark.parametrize("count", [5000, pytest.param(500_000, marks=pytest.mark.release)])
 def test_long_list_waits_for_its_receiver_and_is_requested_once(count: int) -> None:
     alice, bob = listing(count)
-    [digest] = in_flight = alice.replica_map.link_opened(bob.me, 0.0)
+    [digest] = in_flight = alice.replica_map.on_link_opened(bob.me, 0.0)
     now, sent = 0.0, 0
     while in_flight:
         now += 60.0  # The link is so slow that a digest follows each page.
@@ -317,7 +317,9 @@ def test_long_list_waits_for_its_receiver_and_is_requested_once(count: int) -> N
         queued = sum(len(send.message.entries) for send in in_flight)
         sent += queued
         assert queued < 200_000 and sent <= 72 * count
-    assert len(bob.replica_map.held_by(alice.me)) == count and bob.replica_map.knows_holdings(alice.me)
+    assert len(bob.replica_map.entries_held_by(alice.me)) == count and bob.replica_map.knows_holdings(
+        alice.me
+    )
 
 
 def test_earlier_release_gets_the_list_whole() -> None:
@@ -330,18 +332,18 @@ def test_changes_between_two_pages_count(monkeypatch: MonkeyPatch) -> None:
     monkeypatch.setattr(replica_map, "_PAGE", 1)
     first, dropped, regained = RECORDS[0:6:2]
     alice, bob = Keeper("a", 1, [first, dropped]), Keeper("b", 2, [])
-    bob.replica_map.note(Holding(entry_of(regained), b""), alice.me)
-    [send] = alice.replica_map.link_opened(bob.me, 0.0)
+    bob.replica_map.apply_announcement(Holding(entry_of(regained), b""), alice.me)
+    [send] = alice.replica_map.on_link_opened(bob.me, 0.0)
     for hearer, teller in (bob, alice), (alice, bob), (bob, alice):
         [send], _ = hearer.replica_map.receive(send.message, teller.me, ON, 0.0)
     talk(alice, bob, alice.drop(dropped, 1.0, bob.me) + alice.hold(regained, 1.0, bob.me), 1.0)
     talk(bob, alice, [send], 2.0)
-    assert set(bob.replica_map.held_by(alice.me)) == {entry_of(first), entry_of(regained)}
+    assert set(bob.replica_map.entries_held_by(alice.me)) == {entry_of(first), entry_of(regained)}
 
 
 def test_next_member_does_not_inherit_the_copies_of_a_forgotten_one() -> None:
     gone, new, replicas = PeerId(b"a" * 16), PeerId(b"c" * 16), Keeper("b", 2, []).replica_map
-    replicas.note(Holding(b"".join(map(entry_of, RECORDS[:2])), b""), gone)
-    assert [replicas.forget(gone, [entry]) for entry in replicas.held_by(gone)] == [False, True]
-    replicas.note(Holding(entry_of(RECORDS[1]), b""), new)
+    replicas.apply_announcement(Holding(b"".join(map(entry_of, RECORDS[:2])), b""), gone)
+    assert [replicas.forget(gone, [entry]) for entry in replicas.entries_held_by(gone)] == [False, True]
+    replicas.apply_announcement(Holding(entry_of(RECORDS[1]), b""), new)
     assert list(map(replicas.holders, RECORDS[:2])) == [[], [new]] and not replicas.take_dropped()

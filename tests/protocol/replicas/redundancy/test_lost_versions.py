@@ -108,7 +108,7 @@ def test_lost_artifact_is_reported_once_stays_listed_and_returns_with_its_holder
     assert view(world, LATE).lost and not told(world, LATE, ArtifactLost), "it did not witness the loss"
     for index in (KEEPER, LATE):
         assert core(world, index).machines.transfer.progress.missing() == 0
-        assert core(world, index).machines.survivors.next_wakeup() == NEVER
+        assert core(world, index).machines.lost_versions.next_wakeup() == NEVER
     world.restart(WORKER)
     assert world.run_until(lambda: len(holders(world, *KEY, 2)) == 3, 120.0) is not None
     assert not view(world, KEEPER).lost
@@ -127,7 +127,8 @@ def test_gone_ephemeral_node_is_no_holder_and_leaves_the_verdicts_after_an_hour(
 
     def recent() -> list[str]:
         return sorted(
-            one.name for one in core(world, KEEPER).machines.survivors.recent_members(world.nodes[1].clock())
+            one.name
+            for one in core(world, KEEPER).machines.lost_versions.recent_members(world.nodes[1].clock())
         )
 
     world.run(3500.0)

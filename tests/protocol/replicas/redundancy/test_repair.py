@@ -45,7 +45,7 @@ def test_write_through_uses_one_node_per_storage_group() -> None:
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(2.0)
     assert len(holders(world, "games", "vast-1", "games.db") & {"nfs-1", "nfs-2"}) == 1
-    assert core(world, 0).machines.repair.below(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.under_replicated(world.nodes[0].clock()) == []
 
 
 def test_missing_copies_are_reported_with_their_age() -> None:
@@ -56,10 +56,10 @@ def test_missing_copies_are_reported_with_their_age() -> None:
     (alarm,) = told(world, 0, CopiesMissing)
     assert (alarm.kind, alarm.artifacts) == ("games", 1)
     assert alarm.oldest >= 100.0
-    (short,) = core(world, 0).machines.repair.below(world.nodes[0].clock())
+    (short,) = core(world, 0).machines.repair.under_replicated(world.nodes[0].clock())
     assert (short.copies, short.wanted) == (1, 2)
     assert short.age > 190.0
-    assert core(world, 0).machines.repair.missing_copies(world.nodes[0].clock()) == [short.age]
+    assert core(world, 0).machines.repair.shortage_ages(world.nodes[0].clock()) == [short.age]
     assert not told(world, 0, CopiesComplete)
 
 
@@ -69,9 +69,9 @@ def test_no_alarm_when_cluster_is_too_small_for_the_copy_target() -> None:
     world.run(200.0)
     assert holders(world, "games", "n0", "games.db") == {"n0", "n1"}
     assert not told(world, 0, CopiesMissing)
-    (short,) = core(world, 0).machines.repair.below(world.nodes[0].clock())
+    (short,) = core(world, 0).machines.repair.under_replicated(world.nodes[0].clock())
     assert (short.copies, short.wanted) == (1, 3)
-    assert core(world, 0).machines.repair.missing_copies(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.shortage_ages(world.nodes[0].clock()) == []
 
 
 def test_cluster_of_one_node_has_a_note_and_no_alarm() -> None:
@@ -87,8 +87,8 @@ def test_departed_ephemeral_node_is_not_expected_to_hold_a_copy() -> None:
     world.crash(2)
     world.publish(0, "models", "best.pth", size=300 * KB)
     world.run(200.0)
-    assert core(world, 0).machines.repair.below(world.nodes[0].clock())
-    assert core(world, 0).machines.repair.missing_copies(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.under_replicated(world.nodes[0].clock())
+    assert core(world, 0).machines.repair.shortage_ages(world.nodes[0].clock()) == []
 
 
 def test_repair_intervals_are_jittered() -> None:
@@ -112,7 +112,7 @@ def test_the_alarm_ends_when_the_copies_are_there() -> None:
     world.restart(2)
     world.run(30.0)
     assert [event.kind for event in told(world, 0, CopiesComplete)] == ["games"]
-    assert core(world, 0).machines.repair.below(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.under_replicated(world.nodes[0].clock()) == []
 
 
 def test_drain_sends_most_endangered_first_over_slow_uplink() -> None:
@@ -212,7 +212,7 @@ def test_undialable_holders_get_copies_via_a_reachable_peer() -> None:
     for number in range(8):
         world.publish(1, "games", f"{number}.db", size=100 * KB)
     world.run(20.0)
-    short = core(world, 1).machines.repair.below(world.nodes[1].clock())
+    short = core(world, 1).machines.repair.under_replicated(world.nodes[1].clock())
     # For some artifacts, neither chosen holder can be dialled from n1. Only n0 accepts connections.
     assert [each.copies for each in short].count(0) > 1
     world.run(180.0)
@@ -226,7 +226,7 @@ def test_no_extra_holders_are_asked_while_chosen_ones_download() -> None:
     world.limit(0, up=20.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=2500 * KB)
     world.run(110.0)  # the first copy takes 125 seconds
-    asked = sum(len(other.machines.demand.asked()) for other in (core(world, index) for index in range(6)))
+    asked = sum(len(other.machines.demand.requests()) for other in (core(world, index) for index in range(6)))
     assert asked == 0 and holders(world, "games", "n0", "games.db") == {"n0"}
     world.run(100.0)
     assert len(holders(world, "games", "n0", "games.db")) == 3
@@ -236,11 +236,11 @@ def test_refusal_not_visible_in_metadata_is_reported_once() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), PeerSpec("n2", rules=NONE))
     refuser = core(world, 1)
     assert refuser.machines.rules.settings is not None
-    out = core(world, 0).machines.spreading.refusal_heard(refuser.me, "games", "disk")
+    out = core(world, 0).machines.spreading.on_refusal(refuser.me, "games", "disk")
     assert [effect.event for effect in out if hasattr(effect, "event")] == [
         PushRefused("n1", "games", "disk", "n1: its disk is too full")
     ]
-    assert core(world, 0).machines.spreading.refusal_heard(refuser.me, "games", "disk") == []
+    assert core(world, 0).machines.spreading.on_refusal(refuser.me, "games", "disk") == []
 
 
 def test_copy_is_confirmed_even_if_content_exists_under_another_name() -> None:

@@ -149,7 +149,7 @@ def test_pledging_and_evicting_are_mutually_exclusive() -> None:
     assert answer() == [True]
     peer.machines.eviction._scan_at = now
     peer.machines.eviction.wake(now)
-    assert entry[:32] not in peer.machines.eviction._leaving, "it pledged to keep it"
+    assert entry[:32] not in peer.machines.eviction._pending, "it pledged to keep it"
     peer.machines.guard._pledges.clear()
     peer.machines.eviction._scan_at = now
     peer.machines.eviction.wake(now)
@@ -217,14 +217,14 @@ def test_later_version_does_not_satisfy_an_exact_pledge() -> None:
     world = keepers(None, None, None)
     lose_games(world, 2)
     peer, now = core(world, 1), world.nodes[1].clock()
-    [kept] = peer.machines.versions.kept()
+    [kept] = peer.machines.versions.kept_older_versions()
 
     def pledges(exact: bool) -> bool:
         [answer] = peer.machines.eviction.receive(PledgeWanted(entry_of(kept), exact), core(world, 2).me, now)
         return isinstance(answer, SendPledges)
 
     assert pledges(exact=True)
-    peer.machines.versions.lost(kept)
+    peer.machines.versions.on_copy_lost(kept)
     assert not pledges(exact=True) and pledges(exact=False)
 
 
@@ -232,11 +232,11 @@ def test_unsolicited_pledge_is_ignored() -> None:
     world = keepers(None, Keep(kind="models", newest=2), None, None)
     fill(world)
     machine, node = core(world, 1).machines.eviction, world.nodes[1]
-    machine.rules_changed(node.clock())
+    machine.on_pin_changed(node.clock())
     out = machine.wake(node.clock() + 4.0)
     asked = [effect.to for effect in out if isinstance(effect, Send)]
     assert asked
-    leaving = next(iter(machine._leaving.values()))
+    leaving = next(iter(machine._pending.values()))
     [keeper] = leaving.asked
     [other] = {core(world, 2).me, core(world, 3).me} - {keeper}
     pledge = Pledged(entry_of(leaving.removal.record), granted=True)

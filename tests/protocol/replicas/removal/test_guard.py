@@ -74,7 +74,7 @@ def test_sidecars_stay_as_long_as_their_file(node):
     model = node.count_out(node.hold(series=SERIES))
     bundle = node.count_out(node.hold("a.sidecars", series=SERIES, metadata=bundle_metadata(model)))
     assert node.obstacle(bundle, Cause.EXPIRED) == Claim.SIDECARS
-    node.m.versions.lost(model)
+    node.m.versions.on_copy_lost(model)
     assert not node.obstacle(bundle, Cause.EXPIRED)
 
 
@@ -156,16 +156,16 @@ def test_predecessor_ends_only_by_a_withdrawal_up_to_it(node):
     first = node.hold(kind="games")
     second = node.hold(kind="games", keep=True)
     node.hold(kind="games", keep=True, since=1)
-    assert [node.m.endings.ended(record) for record in (first, second)] == ["withdrawn", ""]
+    assert [node.m.endings.end_reason(record) for record in (first, second)] == ["withdrawn", ""]
 
 
 def test_copy_without_a_record_has_not_ended(node):
-    assert not node.m.endings.ended(node.sign())
+    assert not node.m.endings.end_reason(node.sign())
 
 
 def test_predecessor_stays_if_a_version_with_its_games_is_gone(node):
     first, second, third = (node.hold(kind="games", keep=True) for _ in range(3))
-    node.m.versions.lost(second)
+    node.m.versions.on_copy_lost(second)
     assert node.obstacle(first, Cause.REDUNDANT, within=(third, second)) == Unmet.NOT_CONTAINED
 
 
@@ -174,7 +174,7 @@ def test_only_a_continuation_stands_in_for_the_version_that_was_compared(node, m
     first, compared = (node.hold(kind="games", keep=True) for _ in range(2))
     node.hold(kind="games", metadata=metadata)
     assert not node.obstacle(first, Cause.REDUNDANT, within=(compared,))
-    node.m.versions.lost(compared)
+    node.m.versions.on_copy_lost(compared)
     assert node.obstacle(first, Cause.REDUNDANT, within=(compared,)) == expected
 
 

@@ -12,7 +12,7 @@ def test_lost_offer_is_repeated_although_another_member_holds_the_file() -> None
     world = world_of(*quiet(3))
     ask(world, 1, record := publish_with(world, 0, "games", "job.db"))
     world.run(5.0)
-    with patch.object(core(world, 0).machines.placement, "offer_to", return_value=[]):
+    with patch.object(core(world, 0).machines.offering, "offer_to", return_value=[]):
         ticket = start(world, 0, OffloadRequest(record, record.root, copies=2, timeout=60))
         world.run(2.0)
     world.run(30.0)

@@ -15,7 +15,7 @@ from ringgossip.protocol.settings import ReplicaSettings
 _MAX_SETTLE_PERIODS = 5  # Members that keep changing postpone a rescan by at most this many settle times.
 
 
-class Rescans:
+class RescanQueue:
     """Collects the records to judge, and hands them out in batches."""
 
     def __init__(self, timing: ReplicaSettings, now: float) -> None:
@@ -27,7 +27,7 @@ class Rescans:
         self._unsettled_since: float | None = now
         self._queue = Worklist[bytes]()  # the key hashes for the next batches
 
-    def members_changed(self, now: float, peer: PeerId | None = None) -> None:
+    def on_members_changed(self, now: float, peer: PeerId | None = None) -> None:
         """Like `request`, after the settle time. Further changes postpone that up to five times as long."""
         if self._unsettled_since is None:
             self._unsettled_since = now

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.kinds import FIRST_KINDS
+from ringgossip.protocol.policy.census import Census, Wanted, rendezvous, wanted_kinds
 from ringgossip.protocol.policy.eligibility import Candidate, No
-from ringgossip.protocol.policy.wanting import Census, Wanted, rendezvous, wanted_kinds
 from tests.helpers.candidates import disk, peer
 from tests.helpers.facts import Saying
 
@@ -21,7 +21,7 @@ KEYS = [hash_bytes(b"%d" % index) for index in range(2000)]
 
 def why(kind: str, member: Candidate, *others: Candidate, origin: str = "away", **more: Any) -> str:
     census = Census(kind, [member, *others], more.pop("copies", 3))
-    verdict = census.wanting(member.peer, KEYS[0], origin, **more)
+    verdict = census.verdict_for(member.peer, KEYS[0], origin, **more)
     assert verdict or isinstance(verdict, No)
     return verdict.why if isinstance(verdict, Wanted) else verdict.code  # type: ignore[union-attr]
 
@@ -79,7 +79,7 @@ PLAYERS = [peer(f"play-{index}") for index in range(10)]
 )
 def test_reason_for_wanting_is_derived_from_node_metadata(facts: dict[str, Any], sentence: str) -> None:
     member = peer("a", **facts)
-    assert Census("games", [member], 3).wanting(member.peer, KEYS[0], "away") == Wanted(
+    assert Census("games", [member], 3).verdict_for(member.peer, KEYS[0], "away") == Wanted(
         "role", Saying(sentence)
     )
 
@@ -111,7 +111,7 @@ def test_ineligible_peer_is_never_chosen(facts: dict[str, Any], code: str) -> No
     barred = peer("barred", **facts)
     census = Census("games", [barred, *PLAYERS[:2]], copies=3)
     for key in KEYS[:200]:
-        assert {member.name for member in census.chosen(key, "away")} == {"play-0", "play-1"}
+        assert {member.name for member in census.chosen_backups(key, "away")} == {"play-0", "play-1"}
     assert why("games", barred, *PLAYERS[:2]) == code
 
 
@@ -120,7 +120,7 @@ def test_one_holder_is_chosen_per_missing_copy(trainers: int, chosen: int) -> No
     census = Census("games", [*TRAINERS[:trainers], *PLAYERS], copies=3)
     assert census.missing("away") == chosen
     for key in KEYS[:50]:
-        names = [member.name for member in census.chosen(key, "away")]
+        names = [member.name for member in census.chosen_backups(key, "away")]
         assert len(names) == chosen
         assert all(name.startswith("play") for name in names)  # the trainers are copies already
 
@@ -130,7 +130,7 @@ def test_origin_does_not_count_as_a_copy() -> None:
     assert census.missing("train-0") == 1
     assert "train-0" not in {member.name for member in census.holders(KEYS[0], "train-0")}
     players = Census("games", PLAYERS[:3], copies=3)
-    assert {member.name for member in players.chosen(KEYS[0], "play-0")} == {"play-1", "play-2"}
+    assert {member.name for member in players.chosen_backups(KEYS[0], "play-0")} == {"play-1", "play-2"}
 
 
 @given(st.randoms(use_true_random=False), st.integers(0, 1999))
@@ -140,16 +140,16 @@ def test_holder_choice_is_independent_of_member_order(rng: Random, index: int) -
     rng.shuffle(shuffled)
     ours, theirs = Census("games", members, 4), Census("games", shuffled, 4)
     assert ours.holders(KEYS[index], "play-0") == theirs.holders(KEYS[index], "play-0")
-    chosen = ours.chosen(KEYS[index], "play-0")
-    assert chosen == theirs.chosen(KEYS[index], "play-0")
+    chosen = ours.chosen_backups(KEYS[index], "play-0")
+    assert chosen == theirs.chosen_backups(KEYS[index], "play-0")
     for member in PLAYERS[1:]:
-        verdict = theirs.wanting(member.peer, KEYS[index], "play-0")
+        verdict = theirs.verdict_for(member.peer, KEYS[index], "play-0")
         assert bool(verdict) is (member in chosen)
 
 
 def test_holder_choice_is_stable_across_releases() -> None:
     census = Census("games", PLAYERS, 3)
-    assert [member.name for member in census.chosen(hash_bytes(b"pinned"), "away")] == PINNED
+    assert [member.name for member in census.chosen_backups(hash_bytes(b"pinned"), "away")] == PINNED
 
 
 PINNED = ["play-4", "play-8", "play-0"]
@@ -160,15 +160,17 @@ def test_holder_share_is_proportional_to_weight() -> None:
     light = [peer(f"l-{index}", ephemeral=True, disk=disk(99)) for index in range(10)]
     heavy = [peer(f"h-{index}", disk=disk(0)) for index in range(10)]
     census = Census("npz", [*light, *heavy], copies=1)
-    counts = Counter(census.chosen(key, "away")[0].name[0] for key in KEYS)
+    counts = Counter(census.chosen_backups(key, "away")[0].name[0] for key in KEYS)
     assert counts["h"] / counts["l"] == pytest.approx(70 / 35, rel=0.15)
     games = Census("games", [*light, *heavy], copies=1)
-    assert {games.chosen(key, "away")[0].name[0] for key in KEYS} == {"h"}, "games go to lasting nodes first"
+    assert {games.chosen_backups(key, "away")[0].name[0] for key in KEYS} == {"h"}, (
+        "games go to lasting nodes first"
+    )
 
 
 def test_equal_peers_hold_equal_shares() -> None:
     census = Census("games", PLAYERS, 1)
-    counts = Counter(member.name for key in KEYS for member in census.chosen(key, "away"))
+    counts = Counter(member.name for key in KEYS for member in census.chosen_backups(key, "away"))
     assert len(counts) == 10
     assert all(count == pytest.approx(200, abs=60) for count in counts.values())  # 4.5 standard deviations
 
@@ -176,8 +178,8 @@ def test_equal_peers_hold_equal_shares() -> None:
 def test_member_loss_moves_only_its_artifacts() -> None:
     before, after = Census("games", PLAYERS, 3), Census("games", PLAYERS[1:], 3)
     for key in KEYS[:300]:
-        held = {member.name for member in before.chosen(key, "away")}
-        holds = {member.name for member in after.chosen(key, "away")}
+        held = {member.name for member in before.chosen_backups(key, "away")}
+        holds = {member.name for member in after.chosen_backups(key, "away")}
         assert held - {"play-0"} <= holds
 
 
@@ -197,7 +199,7 @@ def test_peers_that_share_a_disk_are_one_copy() -> None:
     sharing = [peer(f"nfs-{index}", storage_group="nfs") for index in range(5)]
     census = Census("games", [*sharing, *PLAYERS[:1]], copies=3)
     for key in KEYS[:100]:
-        places = [member.place for member in census.chosen(key, "away")]
+        places = [member.place for member in census.chosen_backups(key, "away")]
         assert len(places) == len(set(places)) == 2
 
 
@@ -206,7 +208,7 @@ def test_one_trainer_per_shared_disk_downloads_and_others_name_it() -> None:
     census = Census("games", sharing, copies=3)
     pullers = Counter[str]()
     for key in KEYS[:300]:
-        verdicts = {member.name: census.wanting(member.peer, key, "away") for member in sharing}
+        verdicts = {member.name: census.verdict_for(member.peer, key, "away") for member in sharing}
         [puller] = [name for name, verdict in verdicts.items() if verdict]
         pullers[puller] += 1
         for name, verdict in verdicts.items():
@@ -221,8 +223,8 @@ def test_one_trainer_per_shared_disk_downloads_and_others_name_it() -> None:
 def test_a_disk_on_which_a_trainer_keeps_a_copy_gets_no_second_one() -> None:
     player = peer("nfs-1", storage_group="nfs")
     census = Census("games", [peer("nfs-0", role="training", storage_group="nfs"), player], copies=3)
-    assert census.chosen(KEYS[0], "away") == []
-    verdict = census.wanting(player.peer, KEYS[0], "away")
+    assert census.chosen_backups(KEYS[0], "away") == []
+    verdict = census.verdict_for(player.peer, KEYS[0], "away")
     assert isinstance(verdict, No)
     assert verdict.code == "storage_group"
 
@@ -236,7 +238,7 @@ def test_peer_sharing_the_origins_disk_downloads_nothing() -> None:
 def test_peer_sharing_a_holders_disk_gets_reason_storage_group() -> None:
     sharing = [peer(f"nfs-{index}", storage_group="nfs") for index in range(2)]
     census = Census("games", sharing, copies=3)
-    verdicts = [census.wanting(member.peer, KEYS[0], "away") for member in sharing]
+    verdicts = [census.verdict_for(member.peer, KEYS[0], "away") for member in sharing]
     assert sorted("holder" if verdict else verdict.code for verdict in verdicts) == [  # type: ignore[union-attr]
         "holder",
         "storage_group",
@@ -244,9 +246,9 @@ def test_peer_sharing_a_holders_disk_gets_reason_storage_group() -> None:
 
 
 def test_a_sentence_names_the_rule_and_the_holders() -> None:
-    held = Census("games", [PLAYERS[0]], 3).wanting(PLAYERS[0].peer, KEYS[0], "away")
+    held = Census("games", [PLAYERS[0]], 3).verdict_for(PLAYERS[0].peer, KEYS[0], "away")
     assert isinstance(held, Wanted)
     assert "one of the 3 copies" in held.sentence
-    left = Census("games", [PLAYERS[0], *TRAINERS], 3).wanting(PLAYERS[0].peer, KEYS[0], "away")
+    left = Census("games", [PLAYERS[0], *TRAINERS], 3).verdict_for(PLAYERS[0].peer, KEYS[0], "away")
     assert isinstance(left, No)
     assert all(trainer.name in left.sentence for trainer in TRAINERS)

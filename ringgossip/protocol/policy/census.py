@@ -115,7 +115,7 @@ def selects(peer: Candidate, record: Record) -> bool:
     return record.kind in wanted_kinds(peer) or first_match(peer.filters, record) is not None
 
 
-def by_filter(name: str, matched: Filter) -> Wanted:
+def wanted_by_filter(name: str, matched: Filter) -> Wanted:
     """Return the verdict for a node that wants an artifact because of a filter."""
     return Wanted("role", f"{name}: its `want:` or `deliver:` names {matched}")
 
@@ -185,7 +185,7 @@ class Census:
 
     `members` are those whose copies count: reachable, or lost too recently to justify moving data.
     `matched` has the members that want the artifacts in question because of a filter, and `barred`
-    those that may not read them, with the reason code: see `narrowed`. For `releasing`, see `of_keepers`.
+    those that may not read them, with the reason code: see `for_version`. For `releasing`, see `of_keepers`.
     """
 
     def __init__(
@@ -250,7 +250,7 @@ class Census:
         lasting = [member for member in eligible if not member.ephemeral]
         self._confined_zones = _zones_with_none_outside(self._zones_needing_outside_copy, lasting)
 
-        self._narrowed: dict[object, Census] = {}  # cache of `narrowed` and `of_keepers`
+        self._narrowed: dict[object, Census] = {}  # cache of `for_version` and `of_keepers`
         self._ranked: dict[bytes, list[Candidate]] = {}  # cache of `_backups_by_hash`, by key hash
         # Cache of the verdict for each member whose role wants this kind; it holds for every artifact.
         self._by_role: dict[PeerId, Wanted] = {}
@@ -260,7 +260,7 @@ class Census:
         is_selected = member.peer in self._matched or self.kind in wanted_kinds(member)
         return is_selected and member.peer not in self.releasing
 
-    def narrowed(self, record: Record) -> "Census":
+    def for_version(self, record: Record) -> "Census":
         """Return the census for one version, given the members' filters and read rights."""
         if not self._peers_by_filters and not self._peers_by_read_rights:
             return self
@@ -310,8 +310,8 @@ class Census:
         """Order the holders of a version as its keepers, the best first. Call it on `of_keepers`.
 
         A holder that releases the version relies only on those before it, so no two rely on each other. The
-        order is that of `chosen`, with two differences. A full disk that has the version can keep it. And the
-        hash has no weights: those follow the free space, which changes while the holders evict.
+        order is that of `chosen_backups`, with two differences. A full disk that has the version can keep it.
+        And the hash has no weights: those follow the free space, which changes while the holders evict.
         """
         held_sequence = dict(incumbents)
         ranked = sorted(
@@ -351,7 +351,7 @@ class Census:
             copies_on_takers -= 1
         return max(0, self.copies - copies_on_takers)
 
-    def without_spots(self, copies: int, but: Iterable[str]) -> int:
+    def cap_at_non_spots(self, copies: int, but: Iterable[str]) -> int:
         """Cap `copies` at the number of non-spot failure domains, excluding those of the nodes in `but`."""
         if not self._spots:
             return copies
@@ -366,7 +366,7 @@ class Census:
         certain_copies = len(self._counted_domains) - 2  # without the author and one more taker
         return certain_copies < self.copies
 
-    def chosen(
+    def chosen_backups(
         self, key: bytes, origin: str, incumbents: Incumbents = (), awaited: Sequence[PeerId] = ()
     ) -> Sequence[Candidate]:
         """Return the peers chosen to hold the artifact with key hash `key`, best first."""
@@ -464,9 +464,9 @@ class Census:
                 continue  # It reads the author's disk.
             if self._puller(taker, key) is taker:
                 pullers.append(taker)
-        return [*pullers, *self.chosen(key, origin, incumbents, awaited)]
+        return [*pullers, *self.chosen_backups(key, origin, incumbents, awaited)]
 
-    def wanting(
+    def verdict_for(
         self,
         me: PeerId,
         key: bytes,
@@ -500,7 +500,7 @@ class Census:
         if puller is not taker:
             return No("storage_group", f"{puller.name} pulls it to the disk that {taker.name} shares")
         if taker.peer in self._matched:
-            return by_filter(taker.name, self._matched[taker.peer])
+            return wanted_by_filter(taker.name, self._matched[taker.peer])
         if taker.peer not in self._by_role:
             self._by_role[taker.peer] = Wanted("role", f"{taker.name}: {_why_taken(taker)} {self.kind}")
         return self._by_role[taker.peer]
@@ -524,7 +524,7 @@ class Census:
         """Return a phrase that says which copy a backup holder was chosen for."""
         if self.releasing:
             return "a backup copy"
-        backups = self.chosen(key, origin, incumbents, awaited)
+        backups = self.chosen_backups(key, origin, incumbents, awaited)
         chosen_for_zone = backups[self.missing(origin) :]
         if holder in chosen_for_zone:
             return f"a copy outside the zone of {origin}"
