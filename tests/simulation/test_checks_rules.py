@@ -8,9 +8,9 @@ import pytest
 
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy import census, eligibility, rules
-from ringgossip.protocol.replicas.assignment import local_demand
 from ringgossip.protocol.policy.eligibility import YES, No
 from ringgossip.protocol.policy.members import Members
+from ringgossip.protocol.replicas.assignment import local_demand
 from ringgossip.protocol.replicas.assignment.offering import Offering
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.simulation import read_story, run_story

@@ -256,7 +256,7 @@ class KeepRules:
             return None
         if self._placement.current_version(newest) is None:
             return None  # It is lost.
-        # `takes` checks only our role, `want:`, filters and the rank. Unlike `our_verdict`, it ignores `keep:`,
+        # `takes` checks our role, `want:`, filters and the rank. Unlike `our_verdict`, it ignores `keep:`,
         # so the windows do not depend on their own result.
         if not self._rules.takes(newest):
             return None
@@ -322,7 +322,7 @@ class KeepRules:
         """
         if self._catalog.get(record.key) != record or self._placement.is_unplaced(record):
             return False
-        # `our_verdict` is the policy's final decision. Its refusal has the code "evicted" if `keep:` excludes the
+        # `our_verdict` is the final decision. Its refusal has the code "evicted" if `keep:` excludes the
         # version or we have evicted it before, and neither a user nor `deliver:` needs it.
         verdict = self._wants.our_verdict(record)
         return isinstance(verdict, No) and verdict.code == "evicted"
