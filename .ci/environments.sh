@@ -123,13 +123,17 @@ released() {  # released VARIABLE VERSION COMMIT PACKAGE...
     echo "$1=$venv/bin/python" >>"$variables"
 }
 
-install_releases() {  # for the tests beside their peers
+install_early_releases() {  # whose peers no longer share a cluster with ours
     need venv
     released RINGGOSSIP_RELEASED 0.1.0 0dc45de 'cryptography<51'
     released RINGGOSSIP_RELEASED_0_2 0.2.0 f915757
     released RINGGOSSIP_RELEASED_0_3 0.3.0 ebbb317
     released RINGGOSSIP_RELEASED_0_4 0.4.0 18eb5a3
     released RINGGOSSIP_RELEASED_0_5 0.5.0 1526da3
+}
+
+install_releases() {  # for the tests beside their peers
+    need venv
     released RINGGOSSIP_RELEASED_0_6 0.6.0 2e87765
     released RINGGOSSIP_RELEASED_0_7 0.7.0 39aa2d2
     released RINGGOSSIP_RELEASED_0_8 0.8.0 aebfe93
