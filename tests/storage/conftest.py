@@ -1,8 +1,11 @@
 """Shared fixtures for the storage tests."""
 
 import os
+import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +16,25 @@ from ringgossip.storage.files.private_folders import stated
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.upkeep.probe import Facilities, PrivateVolumes
 from tests.storage.delivery_site import Site
+from tests.storage.helper_forks import ForkServer
+
+# These files test how helpers start, hang and die, so theirs are started as a peer does it.
+_WITH_REAL_STARTS = ("test_holding", "test_snapshot_locks", "test_snapshots")
+
+
+@pytest.fixture(scope="session")
+def _fork_server() -> Iterator[ForkServer]:
+    with closing(ForkServer()) as server:
+        yield server
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _helpers_are_forked(request: pytest.FixtureRequest, _fork_server: ForkServer) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if request.path.stem not in _WITH_REAL_STARTS:
+            forking = SimpleNamespace(**vars(subprocess) | {"Popen": _fork_server.start_helper})
+            patch.setattr("ringgossip.storage.snapshots.helper_process.subprocess", forking)
+        yield
 
 
 @pytest.fixture(scope="module")
