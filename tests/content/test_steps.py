@@ -6,6 +6,8 @@ from ringgossip.content.order import latest, mirror_series
 from ringgossip.content.record import Life, Record
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.steps import Steps
+from ringgossip.folders.mirror.joint_steps import with_other_machines
+from ringgossip.folders.mirror.replacing import Standing, Verdict
 from ringgossip.folders.mirror.resuming import broken_step_of, resume_points
 from tests.helpers.artifacts import Origin, manifest_of
 
@@ -92,3 +94,28 @@ def test_pointer_that_was_sent_with_two_broken_steps_belongs_to_the_later():
     life = Life(published_at=10**6, partners=save["latest"])
     pointer = Origin("a").record(manifest_of(1), "latest", "models", life=life, sequence=2)
     assert broken_step_of(pointer, point, steps) == "s10/"
+
+
+def test_file_inside_a_step_is_no_pointer_to_a_broken_one():
+    steps = Catalog(HALF).steps
+    (point,) = resume_points(steps, is_lost=lambda _: False)
+    save = pack_save([SavedFile(name, bytes(32), 1) for name in ("s1/model", "s2/model")])
+    life = Life(published_at=10**6, partners=save["s1/model"])
+    rewritten = Origin("a").record(manifest_of(1), "s1/model", "models", life=life, sequence=2)
+    assert broken_step_of(rewritten, point, steps) == ""
+
+
+@pytest.mark.parametrize(
+    ("deleted", "standing"), [("s1/rank0", Standing.REPLACED), ("s1/scores", Standing.NO_SUCCESSOR)]
+)
+def test_later_step_replaces_only_the_files_that_the_job_saved(deleted, standing):
+    catalog = Catalog(FIRST + "a:s2/model a:s2/rank0 b:s2/rank1 600 a:s1/scores")
+    record = catalog.latest("models", deleted)
+    verdict = with_other_machines(
+        Verdict([record], Standing.NO_SUCCESSOR, []),
+        catalog.steps.of(record),
+        catalog.steps,
+        is_in_folder=lambda file: True,
+        standing_of=lambda files: Standing.REPLACED,
+    )
+    assert verdict.standing is standing

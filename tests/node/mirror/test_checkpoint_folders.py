@@ -218,3 +218,10 @@ async def test_deletion_that_begins_after_the_scan_is_not_published(config, tmp_
     async with open_runtime_peer(config, embedded=False) as alice:
         await alice.wait_for("models", "checkpoint-2", timeout=60)
         assert [one.name for one in alice.artifacts("models")] == ["checkpoint-2/"]
+
+
+@pytest.mark.parametrize(("target", "is_followed"), [("step-5", True), ("datasets", False)])
+def test_link_to_a_folder_of_single_files_is_followed_only_to_a_step(tmp_path, target, is_followed) -> None:
+    save(tmp_path / target)
+    (tmp_path / "last").symlink_to(target)
+    assert ("last/" in Mirror(tmp_path).published()) == is_followed

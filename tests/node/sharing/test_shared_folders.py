@@ -615,3 +615,13 @@ def test_own_names_forget_what_is_archived() -> None:
     for name in "Best", *(f"job-{number}/games.db" for number in range(100)):
         names.add("games", name)
     assert len(names._at) + len(names._below) < 6 and list(names.rivals("games", "best")) == ["Best"]
+
+
+def test_file_that_the_store_called_unfinished_is_not_read_again_until_it_changes() -> None:
+    settling = shared_folder("files").settling
+    rewritten = {"log": Signature(20, 6, 6, 1)}
+    settling.process_scan({"log": Signature(10, 5, 5, 1)}, 0.0)
+    assert settling.process_scan(rewritten, 10.0) == ["log"]
+    settling.seen["log"].rewritten_at = settling.seen["log"].tried_at = 10.0
+    assert settling.process_scan(rewritten, 13.0) == []
+    assert settling.process_scan({"log": Signature(30, 7, 7, 1)}, 14.0) == ["log"]

@@ -8,6 +8,7 @@ from ringgossip.protocol.replicas.deleted_games import extraction, hidden_deleti
 from ringgossip.protocol.replicas.removal.guard import Unmet
 from ringgossip.protocol.routine.announcing import only_content_changed
 from ringgossip.storage.incoming.changed_replicas import Kept, Verdict, judge
+from tests.helpers.artifacts import Origin, manifest_of
 from tests.protocol.replicas.deleted_games.cleanup_holder import ROOMY, Holder
 
 FULL = DiskUse(used=10**12, free=10**6)
@@ -169,3 +170,14 @@ def test_collector_does_not_fetch_again_a_turn_that_it_has_evicted():
     assert node.m.older_version_repair.wants(node.first)
     node.m.older_version_repair.on_copy_removed(RemoveCopy(node.first, Cause.KEEP, "it is beyond `keep:`"))
     assert not node.m.older_version_repair.wants(node.first)
+
+
+def test_collector_trusts_no_count_of_deleted_games_from_another_data_folder():
+    node = Holder(games=10)
+    offered = node.roll()
+    newest = node.roll()
+    assert node.m.hidden_deletions.consider_offer(offered, newest) == "not_wanted"
+    from_other_folder = Origin("author", store=b"replaced").record(
+        manifest_of(1), "a.db", "games", sequence=newest.sequence, metadata=newest.metadata, life=newest.life
+    )
+    assert node.m.hidden_deletions.consider_offer(offered, from_other_folder) == ""

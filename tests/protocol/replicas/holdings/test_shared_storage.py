@@ -1,5 +1,6 @@
 """Storage groups: one member downloads, the others expose ("show") its file, and the copy counts once."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -232,3 +233,40 @@ def test_file_locations_are_sent_only_within_the_group() -> None:
         assert link is not None
         [effect] = core(world, 1).receive(question, requester, link.number, node.clock())  # type: ignore[arg-type]
         assert isinstance(effect, SendLocation) and effect.record == told_where
+
+
+def delay_checks(world: World, index: int) -> list[Callable[[], object]]:
+    """Hold back the results of a peer's checks of shared files. Call an item of the list to pass one on."""
+    storage = core(world, index).machines.shared_storage
+    pass_on = storage.on_location_checked
+    delayed = []
+
+    def delay(record, path, reason, now):
+        delayed.append(lambda: pass_on(record, path, reason, world.now))
+        return []
+
+    storage.on_location_checked = delay
+    return delayed
+
+
+def test_late_check_of_an_older_version_does_not_hide_the_newer() -> None:
+    world = cluster(rules=NONE)
+    checks = delay_checks(world, 2)
+    publish(world, by=1)
+    publish(world, by=1)
+    for finish in checks:
+        finish()
+    found = shown(world, 2, KEY._replace(origin="n1"))
+    assert found is not None and found.record.sequence == 2
+
+
+def test_file_is_not_shown_if_the_node_leaves_its_group_during_the_check() -> None:
+    world = cluster(rules=NONE)
+    checks = delay_checks(world, 2)
+    publish(world, by=1)
+    peer = core(world, 2)
+    world.nodes[2].give(3, 0, peer.change_facts, replace(peer.machines.rules.facts(), storage_group=None))
+    world.run(0.1)
+    (finish,) = checks
+    finish()
+    assert shown(world, 2, KEY._replace(origin="n1")) is None

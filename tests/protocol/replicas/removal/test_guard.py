@@ -8,7 +8,7 @@ from ringgossip.content.parts import parts_of
 from ringgossip.content.record import EPOCH
 from ringgossip.content.saves import SavedFile, pack_save, pack_successors
 from ringgossip.content.sidecars import bundle_metadata
-from ringgossip.protocol.core import Cause
+from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal import guard
 from ringgossip.protocol.replicas.removal.guard import Unmet
@@ -253,3 +253,8 @@ def test_original_stays_if_its_version_will_end_or_has_ended(node):
     assert not node.guard.original_obstacle(record.key, may_expire=False)
     assert node.guard.original_obstacle(record.key, may_expire=True)
     assert node.guard.original_obstacle(node.withdraw(record).key, may_expire=False)
+
+
+def test_removal_that_the_guard_allows_waits_for_no_pledge(node):
+    removal = RemoveCopy(node.withdraw(node.hold()), Cause.FORCED_GC, "")
+    assert node.m.eviction.release(removal, 0.0) == [removal]
