@@ -42,6 +42,10 @@ def installed() -> bool:
     return any(_programs())
 
 
+class PortTaken(RuntimeError):
+    """Another process bound one of the server's ports before the server did."""
+
+
 class Server:
     """A running server. `strict` means that it checks signatures, which moto does not.
 
@@ -88,7 +92,10 @@ class Server:
             if self._process.poll() is not None:
                 break
             time.sleep(0.1)
-        raise RuntimeError(f"{command[0]} did not start:\n{(self._folder / 'log').read_text()[-2000:]}")
+        said = (self._folder / "log").read_text()
+        self.close()
+        error = PortTaken if "address already in use" in said.lower() else RuntimeError
+        raise error(f"{command[0]} did not start:\n{said[-2000:]}")
 
     def _request(self, method: str, path: str) -> int:
         """Send a request without a body, signed with AWS Signature Version 4; obstore cannot make buckets."""
@@ -127,6 +134,10 @@ class Server:
 @cache
 def shared_server() -> Server:
     """The one server of this process, started at first use."""
+    for _ in range(3):
+        # SeaweedFS binds some of its eight ports only seconds after we found them free.
+        with contextlib.suppress(PortTaken):
+            return Server()
     return Server()
 
 

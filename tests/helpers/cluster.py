@@ -56,10 +56,17 @@ def _environment(ours: bool = True) -> dict[str, str]:
 _given: set[tuple[str, int]] = set()
 
 
+def _own_ports() -> range:
+    """Return this pytest-xdist worker's ports. Another worker cannot see that an unbound one is taken."""
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", 1))
+    return range(12_000 + worker, 32_000, workers)
+
+
 def free_port(host: str) -> int:
     """Return a port on `host` that is free, not yet handed out, and below the ephemeral range."""
     while True:
-        port = random.randrange(12_000, 32_000)
+        port = random.choice(_own_ports())
         if (host, port) in _given:
             continue  # Its user may not have bound it yet.
         try:
