@@ -6,8 +6,6 @@ import os
 import re
 import signal
 import socket
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -19,6 +17,7 @@ from ringgossip._base.compat import parse_iso_time
 from ringgossip.cli import main
 from ringgossip.cli.event_text import level
 from tests.helpers.facts import says
+from tests.helpers.forked import run_command
 from tests.helpers.peers import PeerProcess, make_cluster, write_config
 from tests.helpers.waiting import TIMEOUT, until
 
@@ -37,7 +36,7 @@ def folder(tmp_path: Path) -> Path:
 def start(folder: Path) -> Iterator[Start]:
     running: list[PeerProcess] = []
 
-    def begin(name: str, *options: str, fork: bool = False, **more: Any) -> PeerProcess:
+    def begin(name: str, *options: str, fork: bool = True, **more: Any) -> PeerProcess:
         peer = PeerProcess(write_config(folder, name, **more), *options, fork=fork)
         running.append(peer)
         return peer
@@ -58,7 +57,7 @@ def one_error(peer: PeerProcess) -> str:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_peer_prints_ready_and_exits_cleanly_on_signal(start: Start, number: signal.Signals) -> None:
-    peer = start("alice").ready()
+    peer = start("alice", fork=False).ready()
     [line] = peer.out.read_text().splitlines()
     assert line == f"ready: alice at {peer.address}, data in {peer.data}"
     peer.send(number)
@@ -86,7 +85,7 @@ def test_peer_survives_a_reload_in_a_deleted_working_folder(
 
 
 def test_signal_during_startup_exits_without_traceback(start: Start) -> None:
-    peer = start("alice")
+    peer = start("alice", fork=False)
     until(lambda: (peer.data / "lock").exists())
     peer.send(signal.SIGTERM)
     assert peer.end() in (0, -signal.SIGTERM)
@@ -113,7 +112,9 @@ def test_a_second_signal_ends_a_draining_peer_at_once(start: Start, folder: Path
     alice = start("alice").ready()
     # At this rate the drain cannot end by itself.
     slow = {"send_bytes_per_second": 10_000}
-    peer = start("bob", ephemeral=True, drain_seconds=3600.0, bandwidth=slow, seeds=[alice.address]).ready()
+    peer = start(
+        "bob", fork=False, ephemeral=True, drain_seconds=3600.0, bandwidth=slow, seeds=[alice.address]
+    ).ready()
     until(lambda: peer.client.status()["links"], "a link")
     (folder / "a.pth").write_bytes(os.urandom(20_000_000))
     peer.client.publish("models", folder / "a.pth")
@@ -127,7 +128,7 @@ def test_a_second_signal_ends_a_draining_peer_at_once(start: Start, folder: Path
 @pytest.mark.essential
 def test_peer_with_a_drain_time_drains_before_it_exits(start: Start, folder: Path) -> None:
     alice = start("alice").ready()
-    bob = start("bob", drain_seconds=TIMEOUT, seeds=[alice.address]).ready()
+    bob = start("bob", fork=False, drain_seconds=TIMEOUT, seeds=[alice.address]).ready()
     until(lambda: sum(entry["state"] == "alive" for entry in bob.client.members()) == 2)
     (folder / "m.pth").write_bytes(os.urandom(3_000_000))
     bob.client.publish("models", folder / "m.pth")
@@ -163,7 +164,7 @@ def test_a_data_folder_in_use_is_one_line(start: Start, folder: Path) -> None:
 
 def test_a_port_in_use_is_one_line(start: Start) -> None:
     first = start("alice").ready()
-    assert f"cannot listen on {first.address}" in one_error(start("bob", listen=first.address))
+    assert f"cannot listen on {first.address}" in one_error(start("bob", fork=False, listen=first.address))
 
 
 def test_missing_and_foreign_credentials_are_one_line(start: Start, folder: Path) -> None:
@@ -184,15 +185,14 @@ def test_an_index_that_was_rebuilt_is_logged_and_is_the_verdict(start: Start, fo
 
 
 def test_bidi_name_is_escaped_in_text_and_exact_in_json(start: Start, tmp_path: Path) -> None:
-    peer = start("alice", fork=True).ready()
+    peer = start("alice").ready()
     name = "best\u202egpj.pth"
     path = tmp_path / name
     path.write_bytes(os.urandom(1000))
     peer.client.publish("models", path)
 
     def run(*arguments: str) -> str:
-        command = [sys.executable, "-m", "ringgossip", *arguments, "--data", str(peer.data)]
-        return subprocess.run(command, capture_output=True, encoding="utf-8", check=True, timeout=60).stdout
+        return run_command(*arguments, "--data", peer.data).stdout
 
     assert r"models/alice/best\u202egpj.pth" in run("artifacts")
     assert json.loads(run("artifacts", "--json"))["artifacts"][0]["name"] == name

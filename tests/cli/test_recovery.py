@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
@@ -22,6 +21,7 @@ from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.tokens import make_token
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import Ledger, read_entries
+from tests.helpers.forked import Forked
 from tests.helpers.manual import DATA_FOLDER, REPOSITORY, blocks
 from tests.helpers.waiting import until
 
@@ -36,7 +36,7 @@ class Machine:
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
         self.folder, self.data, self.model = folder, folder / "data", folder / "checkpoints/model.pth"
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: Forked | None = None
 
     def run(self, line: str) -> None:
         line = line.replace(DATA_FOLDER, "data").replace("~", str(self.folder))
@@ -44,9 +44,8 @@ class Machine:
 
     def start(self, line: str) -> None:
         log = self.folder / "log"
-        words = [sys.executable, "-m", *line.split(), "--data", "data", "--listen", "127.0.0.1:0"]
-        with log.open("w") as out:
-            process = self.process = subprocess.Popen(words, cwd=self.folder, stdout=out, stderr=out)
+        words = [*line.removeprefix("ringgossip ").split(), "--data", "data", "--listen", "127.0.0.1:0"]
+        process = self.process = Forked(words, log, log, cwd=self.folder, constants={})
         until(lambda: "ready: " in log.read_text() or process.poll() is not None)
         assert process.poll() is None, log.read_text()
 

@@ -4,8 +4,6 @@ import json
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -23,6 +21,7 @@ from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, join, make_token, read_token
 from ringgossip.node import token_keeper
 from ringgossip.service.host import open_peer
+from tests.helpers.forked import Forked
 from tests.helpers.waiting import TIMEOUT, until, until_async
 
 Captured = pytest.CaptureFixture[str]
@@ -48,13 +47,12 @@ def running(*words: str) -> Iterator[str]:
     """Run a command until the block ends, and yield what it printed until it was ready."""
     said = Path(f"{words[0]}.out")
     said.unlink(missing_ok=True)  # Another peer may still write to it.
-    with said.open("w") as out:
-        process = subprocess.Popen([sys.executable, "-m", "ringgossip", *words], stdout=out, stderr=out)
+    process = Forked(words, said, said, cwd=Path.cwd(), constants={})
     try:
         until(lambda: "ready: " in said.read_text() or process.poll() is not None)
         assert process.poll() is None, said.read_text()
         yield said.read_text()
-        process.send_signal(signal.SIGINT)
+        os.kill(process.pid, signal.SIGINT)
         assert process.wait(TIMEOUT) == 0, said.read_text()
     finally:
         process.kill()

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,8 @@ from tests.helpers.waiting import TIMEOUT, until_async
 pytestmark = [pytest.mark.slow, pytest.mark.trio]
 
 Make = Callable[..., PeerConfig]
+
+in_process = partial(ringgossip.open_peer, embedded=False)  # It saves the start of an interpreter.
 
 
 def free_address() -> Address:
@@ -70,7 +73,7 @@ async def test_the_status_address_shows_health_status_and_metrics(config: Make) 
 
 async def test_every_page_answers_and_has_its_row_in_the_manual(config: Make) -> None:
     address = free_address()
-    async with ringgossip.open_peer(config(status=address)):
+    async with in_process(config(status=address)):
         code, body = await fetch(address, "/none")
         assert code == 404
         pages = [word for word in body.decode().split() if word.startswith("/")]
@@ -85,7 +88,7 @@ async def test_every_page_answers_and_has_its_row_in_the_manual(config: Make) ->
 
 async def test_page_allows_only_its_own_script_and_known_hosts(config: Make) -> None:
     address = free_address()
-    async with ringgossip.open_peer(config(status=address)):
+    async with in_process(config(status=address)):
         for page in ("/", "/cluster", "/cluster/live", "/cluster/artifacts"):
             assert (await fetch(address, page, "evil.example"))[0] == 421, page
         code, body = await fetch(address, "/")
@@ -104,7 +107,7 @@ async def test_public_status_address_warns_and_accepts_node_names(config: Make) 
     port = free_address().port
     here = Address("127.0.0.1", port)
     settings = config(status=Address("0.0.0.0", port), status_names=("peer.example",))
-    async with ringgossip.open_peer(settings) as peer:
+    async with in_process(settings) as peer:
         assert [one["code"] for one in peer.status()["problems"]] == ["status_port_open"]
         for host, code in (
             ("alice", 200),
@@ -115,7 +118,7 @@ async def test_public_status_address_warns_and_accepts_node_names(config: Make) 
             assert (await fetch(here, "/status", host))[0] == code, host
             for page in ("/health", "/metrics"):
                 assert (await fetch(here, page, host))[0] == 200, (page, host)
-    async with ringgossip.open_peer(config(status=here)) as peer:
+    async with in_process(config(status=here)) as peer:
         assert peer.status()["warnings"] == []
 
 
@@ -123,8 +126,8 @@ async def test_status_reports_how_long_artifacts_are_missing(config: Make, tmp_p
     slow = Bandwidth(send_bytes_per_second=500_000)
     path = tmp_path / "large.npz"
     async with (
-        ringgossip.open_peer(config(bandwidth=slow)) as alice,
-        ringgossip.open_peer(config("bob", seeds=(alice.address,))) as bob,
+        in_process(config(bandwidth=slow)) as alice,
+        in_process(config("bob", seeds=(alice.address,))) as bob,
     ):
         write_npz(path, 1000)
         await alice.publish("npz", path)
@@ -139,7 +142,7 @@ async def test_status_reports_how_long_artifacts_are_missing(config: Make, tmp_p
 async def test_a_peer_whose_only_seed_is_itself_waits_for_none(config: Make) -> None:
     address = free_address()
     settings = replace(config(), listen=address, seeds=(Address("localhost", address.port),))
-    async with ringgossip.open_peer(settings) as peer:
+    async with in_process(settings) as peer:
         await until_async(lambda: "no seeds" in peer.health_check().message)
 
 

@@ -2,8 +2,6 @@
 
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +9,7 @@ import pytest
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import enroll
 from tests.helpers.cluster import Cluster, Node, Program, each, everywhere
+from tests.helpers.forked import run_command
 from tests.helpers.waiting import until
 
 NAME = "canonical_hex8_2p.pth"
@@ -81,11 +80,7 @@ def test_author_change_is_reported_and_both_versions_are_available(
     assert reader.client.wait_for("models", NAME, origin="trainer").root == first.root
     assert reader.catalog()[first.text].newer_by == "second"
     assert reader.catalog()[later.text].newer_by == ""
-    said = subprocess.run(
-        [sys.executable, "-m", "ringgossip", "artifacts", "models", "--data", str(reader.data), "--json"],
-        capture_output=True,
-        check=True,
-    )
+    said = run_command("artifacts", "models", "--data", reader.data, "--json")
     assert {one["newer_by"] for one in json.loads(said.stdout)["artifacts"]} == {"", "second"}
     # A new version by the same author is no change of author; one by the first author is.
     second.client.publish("models", model(tmp_path / "b"), copies=3, timeout=60)

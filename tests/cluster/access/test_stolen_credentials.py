@@ -6,14 +6,13 @@ The thief runs a modified peer that ignores the re-enrollment of its name.
 import json
 import os
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from ringgossip.identity.authority import enroll
 from tests.helpers.cluster import Cluster, Node, Program, each, everywhere, free_port
+from tests.helpers.forked import run_command
 from tests.helpers.waiting import until
 
 THIEF: Program = (
@@ -48,11 +47,7 @@ def copy_of(node: Node, cluster: Cluster) -> Node:
 
 def command(*words: object) -> dict[str, object]:
     """Run a command as a user does; return its JSON."""
-    line = [sys.executable, "-m", "ringgossip", *map(str, words), "--json"]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-    said: dict[str, object] = json.loads(done.stdout)
-    return said
+    return json.loads(run_command(*words, "--json").stdout)
 
 
 def is_out(node: Node, name: str = "gpu") -> bool:
@@ -130,11 +125,8 @@ def test_revocation_reaches_peers_that_were_offline(
     gpu.start(share=[{"kind": "models", "folder": str(tmp_path / "shared")}])
     each(others, lambda node: "models/gpu/kept.pth" in node.catalog(), "to list what lies there")
     gpu.kill()
-    line = [sys.executable, "-m", "ringgossip"]
-    order = subprocess.run(
-        [*line, "revoke", str(cluster.authority), "gpu", "-o", "-"], capture_output=True, check=True
-    ).stdout
-    subprocess.run([*line, "retire", "-", "--data", str(here.data)], input=order, check=True)
+    order = run_command("revoke", cluster.authority, "gpu", "-o", "-").stdout
+    run_command("retire", "-", "--data", here.data, given=order)
     each(others, lambda node: not node.catalog().keys() & {"models/gpu/kept.pth"}, "to list it no more")
     enroll(cluster.authority, "gpu", Path(gpu.keys["credentials"]))
     gpu.start()

@@ -2,19 +2,18 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.tokens import join, make_token
 from tests.helpers.cluster import Cluster
+from tests.helpers.forked import run_command
 from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import until
 
 
 def run(*words: object, given: str = "") -> subprocess.CompletedProcess[str]:
-    line = [sys.executable, "-m", "ringgossip", *map(str, words)]
-    return subprocess.run(line, input=given, capture_output=True, text=True, timeout=60, check=False)
+    return run_command(*words, given=given, check=False)
 
 
 def test_order_from_a_file_reaches_all_members_also_of_the_last_release(

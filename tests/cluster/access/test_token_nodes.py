@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -18,6 +19,7 @@ from ringgossip.identity.keyring import MAX_KEYS, KeyRing
 from tests.helpers import selfplay
 from tests.helpers.cluster import Cluster, Node, each, everywhere, free_port
 from tests.helpers.facts import says
+from tests.helpers.forked import Forked, run_command
 from tests.helpers.games import large_games
 from tests.helpers.manual import blocks
 from tests.helpers.processes import children_of, read_proc
@@ -45,14 +47,13 @@ class Machine(Node):
             "RINGGOSSIP_LISTEN": self.address,
             "RINGGOSSIP_GOSSIP_INTERVAL_SECONDS": "2",
         }
-        with self._log("out").open("wb") as out, self._log("err").open("wb") as err:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "ringgossip", *(("join", "-") if self.typed else ("peer",)), "--json"],
-                stdin=subprocess.PIPE, stdout=out, stderr=err, env=os.environ | ours, cwd=self.folder,
-            )  # fmt: skip
-        assert self.process.stdin is not None
-        self.process.stdin.write(f"{self.token if self.typed else ''}\n".encode())
-        self.process.stdin.close()
+        words, given = ["peer", "--json"], ""
+        if self.typed:
+            words, given = ["join", "-", "--json"], f"{self.token}\n"
+        with patch.dict(os.environ, ours):
+            self.process = Forked(
+                words, self._log("out"), self._log("err"), cwd=self.folder, constants={}, given=given
+            )
         self.ready()
         self.name = self.events("Ready")[0]["name"]
         return self
@@ -60,11 +61,7 @@ class Machine(Node):
 
 def command(*words: object) -> dict[str, object]:
     """Run a command as a user does; return its JSON."""
-    line = [sys.executable, "-m", "ringgossip", *map(str, words), "--json"]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-    said: dict[str, object] = json.loads(done.stdout)
-    return said
+    return json.loads(run_command(*words, "--json").stdout)
 
 
 def token_of(cluster: Cluster, *seeds: Node, **options: str) -> dict[str, object]:
@@ -141,10 +138,7 @@ def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: P
     token["token"] = (tmp_path / "token").read_text().strip()
     machine = Machine(cluster, str(token["token"])).start()
     assert machine.name.startswith("vast-")
-    shown = subprocess.run(
-        [sys.executable, "-m", "ringgossip", "members", "--data", machine.data],
-        capture_output=True, text=True, timeout=60, check=True,
-    ).stdout  # fmt: skip
+    shown = run_command("members", "--data", machine.data).stdout
     assert f"{socket.gethostname()} ({machine.name})" in shown
     cluster.meet(one, two, machine)
 

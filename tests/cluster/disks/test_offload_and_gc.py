@@ -4,8 +4,6 @@ import json
 import os
 import shutil
 import sqlite3
-import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -15,14 +13,14 @@ from ringgossip.errors import OperationFailed, UsageError
 from tests.helpers.cluster import Cluster, Node
 from tests.helpers.collected import make
 from tests.helpers.facts import Saying
+from tests.helpers.forked import run_command
 from tests.helpers.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.linux
 
 
 def run(node: Node, *words: object) -> str:
-    command = [sys.executable, "-m", "ringgossip", *map(str, words), "--data", str(node.data)]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return run_command(*words, "--data", node.data).stdout
 
 
 def start(cluster: Cluster, *names: str) -> list[Node]:

@@ -1,8 +1,6 @@
 """Real peers whose author has little or no room for snapshots."""
 
 import sqlite3
-import subprocess
-import sys
 from contextlib import closing
 from itertools import cycle
 from pathlib import Path
@@ -11,9 +9,10 @@ import pytest
 
 from ringgossip.errors import TimedOut
 from tests.helpers.cluster import Cluster, Node, probe_rounds
+from tests.helpers.forked import run_command
 from tests.helpers.games import large_games
 from tests.helpers.processes import open_files
-from tests.helpers.waiting import TIMEOUT, until
+from tests.helpers.waiting import until
 
 HASTY = {"ringgossip.node.overlays.INTERVAL": 0.1, "ringgossip.node.overlays.OVERWRITTEN_SECONDS": 0.0}
 FULL = HASTY | {"ringgossip.storage.layout.free_bytes": bool}  # one byte; a lambda cannot be pickled
@@ -58,8 +57,7 @@ def test_wait_on_the_author_refers_to_its_own_file(cluster: Cluster, tmp_path: P
     deliver = [{"kind": "games", "folder": str(tmp_path / "in")}]
     worker = cluster.node("worker", deliver=deliver).start(constants=FULL)
     worker.client.publish("games", large_games(tmp_path / "games.db", 50))
-    line = [sys.executable, "-m", "ringgossip", "wait", "games", "games.db", "--data", str(worker.data)]
-    done = subprocess.run(line, capture_output=True, text=True, check=True, timeout=TIMEOUT)
+    done = run_command("wait", "games", "games.db", "--data", worker.data)
     assert done.stdout == f"{tmp_path}/games.db\n"
     assert "your own file, which may have changed" in done.stderr
     with pytest.raises(TimedOut, match="own games are never delivered"):

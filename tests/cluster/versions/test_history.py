@@ -2,8 +2,6 @@
 
 import json
 import random
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +11,7 @@ from ringgossip.artifacts import Artifact
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from tests.helpers.checkpoints import checkpoint
 from tests.helpers.cluster import Cluster, Node, everywhere
+from tests.helpers.forked import run_command
 from tests.helpers.waiting import TIMEOUT, until
 
 NAME = "best.pth"
@@ -52,8 +51,7 @@ def listed(node: Node) -> dict[int, tuple[str, ...]]:
 
 
 def command(node: Node, *words: str) -> str:
-    line = [sys.executable, "-m", "ringgossip", *words, "--data", str(node.data)]
-    return subprocess.run(line, capture_output=True, text=True, check=True, timeout=TIMEOUT).stdout
+    return run_command(*words, "--data", node.data).stdout
 
 
 def test_versions_are_kept_listed_fetched_and_rolled_back(cluster: Cluster, tmp_path: Path) -> None:

@@ -2,13 +2,12 @@
 
 import json
 import os
-import subprocess
-import sys
 
 import pytest
 
 from ringgossip.cli import main
 from ringgossip.errors import OperationFailed, UsageError
+from tests.helpers.forked import run_command
 from tests.helpers.peers import PeerProcess, make_cluster, write_config
 from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
@@ -34,9 +33,7 @@ def pair(tmp_path_factory):
 
 
 def command(peer, *words):
-    line = [sys.executable, "-m", "ringgossip", *map(str, words), "--data", str(peer.data), "--json"]
-    done = subprocess.run(line, capture_output=True, text=True, check=True)
-    return json.loads(done.stdout)
+    return json.loads(run_command(*words, "--data", peer.data, "--json").stdout)
 
 
 def replicas(peer, pattern):
