@@ -2,12 +2,10 @@
 
 import inspect
 import json
-import os
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args, get_origin
@@ -32,7 +30,7 @@ from ringgossip.node.peer import Peer as Implementation
 from ringgossip.results import RetiredDict
 from tests.helpers.manual import TEXTS, blocks
 from tests.helpers.peers import PeerProcess, make_cluster, write_config
-from tests.helpers.releases import VARIABLES, each_release, python_of
+from tests.helpers.releases import each_release, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 NAMES = [name for name in vars(Verbs) if not name.startswith("_")]
@@ -80,25 +78,7 @@ def test_a_parameter_type_that_cannot_be_sent_fails_at_the_declaration() -> None
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]:
-    """The data folders of a peer of each release. They start with `alice`: a lone peer first waits 10 s."""
-    folders = {}
-    with ExitStack() as stack:
-        for version, variable in VARIABLES.items():
-            if python := os.environ.get(variable):
-                folder = tmp_path_factory.mktemp("released")
-                make_cluster(folder, "old")
-                command = [python, "-m", "ringgossip", "peer", "--config", write_config(folder, "old")]
-                old = subprocess.Popen(
-                    command, cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-                )
-                stack.callback(stack.enter_context(old).kill)
-                folders[version] = folder / "old-data"
-        yield folders
-
-
-@pytest.fixture(scope="module")
-def alice(tmp_path_factory: pytest.TempPathFactory, released: object) -> Iterator[PeerProcess]:
+def alice(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
     folder = tmp_path_factory.mktemp("verbs")
     make_cluster(folder, "alice", "gone")
     peer = PeerProcess(write_config(folder, "alice", collect=True))
@@ -272,10 +252,21 @@ print(json.dumps([
 """
 
 
+@pytest.fixture
+def released(version: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The data folder of a running peer of this release."""
+    folder = tmp_path_factory.mktemp("released")
+    make_cluster(folder, "old")
+    command = [python_of(version), "-m", "ringgossip", "peer", "--config", write_config(folder, "old")]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as old:
+        yield folder / "old-data"
+        old.kill()
+
+
 @pytest.mark.slow
 @each_release
 def test_released_clients_and_peers_work_with_ours(
-    version: str, alice: PeerProcess, released: dict[str, Path], tmp_path: Path
+    version: str, alice: PeerProcess, released: Path, tmp_path: Path
 ) -> None:
     python, file = python_of(version), tmp_path / f"{version}.bin"
     file.write_bytes(b"weights")
@@ -286,14 +277,14 @@ def test_released_clients_and_peers_work_with_ours(
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
-    until((released[version] / "socket").exists)
-    expected = use(python, released[version])
-    assert use(sys.executable, released[version]) == expected
-    assert Client(released[version]).members()[0].facts.role == "selfplay"
+    until((released / "socket").exists)
+    expected = use(python, released)
+    assert use(sys.executable, released) == expected
+    assert Client(released).members()[0].facts.role == "selfplay"
     assert use(python, alice.data) == expected
     if version in ("0.1.0", "0.2.0", "0.3.0"):
         with pytest.raises(UsageError, match=r"older ringgossip.*`delivered`: restart"):
-            Client(released[version]).wait_for("models", file.name, delivered=True)
+            Client(released).wait_for("models", file.name, delivered=True)
 
 
 # --- type checkers --------------------------------------------------------------------------------

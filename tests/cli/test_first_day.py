@@ -26,6 +26,7 @@ from ringgossip.identity.tokens import join, make_token, read_token
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
+from tests.helpers.releases import python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 Captured = pytest.CaptureFixture[str]
@@ -99,9 +100,8 @@ def test_second_start_advises_stop_which_frees_the_data_folder(capsys: Captured)
 
 
 @pytest.mark.slow
-def test_stop_signals_a_peer_of_the_previous_release(capsys: Captured, monkeypatch) -> None:
-    if not (python := os.environ.get("RINGGOSSIP_RELEASED_0_6")):
-        pytest.skip("0.6.0 is not installed")
+def test_stop_signals_a_peer_of_0_6(capsys: Captured, monkeypatch) -> None:
+    python = python_of("0.6.0")
     monkeypatch.delenv("PYTHONPATH")
     with running("start", python=python) as process:
         assert answer("stop", capsys)["left_behind"] is None

@@ -1,9 +1,11 @@
 """Interpreters that have a released version of ringgossip installed, for mixed-version tests.
 
 `.ci/run` installs them and sets the variables. Start an old peer with `node.start(python=...)`.
+The gate installs only those in `ADMITTED`, so a test of another one takes its version from `cases`.
 """
 
 import os
+from collections.abc import Iterable
 
 import pytest
 
@@ -22,7 +24,15 @@ VARIABLES = {
 ADMITTED = ["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"]  # Only their peers share a cluster with ours.
 NEWEST = ADMITTED[-1]
 
-each_release = pytest.mark.parametrize("version", list(VARIABLES))
+
+def cases(versions: Iterable[str]) -> list[object]:
+    """Return parameters for a test. All but the newest release are marked `release`."""
+    return [
+        pytest.param(version, marks=() if version == NEWEST else pytest.mark.release) for version in versions
+    ]
+
+
+each_release = pytest.mark.parametrize("version", cases(VARIABLES))
 
 
 def python_of(version: str) -> str:

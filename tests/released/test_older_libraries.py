@@ -16,6 +16,7 @@ from ringgossip import events
 from ringgossip.api.event_messages import events_in, pack_event
 from ringgossip.config import load_config
 from ringgossip.service.host import open_peer
+from tests.helpers.cluster import _environment
 from tests.helpers.releases import ADMITTED, python_of
 from tests.helpers.waiting import TIMEOUT
 from tests.released.sandbox import HERE, Sandbox, configure
@@ -34,8 +35,10 @@ def pythons() -> dict[str, str]:
 
 
 def run(python: str, folder: Path, *arguments: str) -> Any:
-    command = [python, "-B", "-E", HERE / "older_program.py", *arguments]
-    return json.loads(subprocess.check_output(command, cwd=folder, timeout=TIMEOUT))
+    command = [python, HERE / "older_program.py", *arguments]
+    return json.loads(
+        subprocess.check_output(command, cwd=folder, env=_environment(ours=False), timeout=TIMEOUT)
+    )
 
 
 def write_orders(sandbox: Sandbox, seed: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import ringgossip
-from tests.helpers.releases import python_of
+from tests.helpers.releases import cases, python_of
 from tests.helpers.waiting import TIMEOUT, until
 from tests.released.contents import play, save
 from tests.released.sandbox import HERE, Sandbox, configure
@@ -20,7 +20,7 @@ from tests.released.sandbox import HERE, Sandbox, configure
 pytestmark = pytest.mark.slow
 
 OURS = Path(ringgossip.__file__).parent
-RELEASES = ["0.9.0", "0.10.0"]
+RELEASES = cases(["0.9.0", "0.10.0"])
 FIRST_USES = ["data folder", "node.yaml", "facade"]
 
 # A program that runs a peer in its own process must be stopped for an upgrade.
@@ -49,11 +49,18 @@ def later(tmp_path: Path) -> Path:
     return tmp_path
 
 
+def point(link: Path, target: Path) -> None:
+    link.parent.mkdir(parents=True, exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(target)
+
+
 def install(sandbox: Sandbox, package: Path) -> None:
     link = sandbox.root / "site/ringgossip"
-    link.parent.mkdir(exist_ok=True)
-    link.unlink(missing_ok=True)
-    link.symlink_to(package)
+    point(link, package)
+    # This cache is keyed by path, so each process would compile the whole package again under its new one.
+    if cache := os.environ.get("PYTHONPYCACHEPREFIX"):
+        point(Path(f"{cache}{link}"), Path(f"{cache}{package}"))
 
 
 # --- programs -------------------------------------------------------------------------------------

@@ -38,7 +38,10 @@ def late_imports() -> Iterator[tuple[str, str]]:
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] != "ringgossip":
             continue
-        for function in ast.walk(ast.parse(Path(module.__file__).read_bytes())):
+        text = Path(module.__file__).read_bytes()
+        if b" from ringgossip" not in text and b" import ringgossip" not in text:
+            continue  # It has no indented import, and parsing is slow.
+        for function in ast.walk(ast.parse(text)):
             if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
                 continue
             for node in ast.walk(function):

@@ -11,7 +11,7 @@ import pytest
 from ringgossip.client import Artifact
 from tests.helpers.cluster import Cluster, Node, each, everywhere, probe_rounds
 from tests.helpers.games import large_games
-from tests.helpers.releases import ADMITTED, NEWEST, each_release, python_of
+from tests.helpers.releases import ADMITTED, NEWEST, cases, each_release, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 # A peer program that registers an extra kind.
@@ -41,7 +41,7 @@ def uncopied_after_drain(node: Node) -> set[str]:
     return {short["artifact"] for short in node.client.drain(TIMEOUT).below if not short["copies"]}
 
 
-@pytest.mark.parametrize("version", ADMITTED)
+@pytest.mark.parametrize("version", [ADMITTED[0], *cases(ADMITTED[1:])])  # The gate keeps both ends.
 def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     cluster: Cluster, tmp_path: Path, version: str
 ) -> None:
@@ -92,9 +92,12 @@ def refusals(node: Node) -> list[str]:
     return [found["text"] for found in node.client.status()["problems"] if found["code"] == "peer_too_old"]
 
 
-def test_0_5_peer_beside_a_0_6_member_is_refused_and_joins_once_upgraded(cluster: Cluster) -> None:
+@pytest.mark.parametrize("version", cases(["0.5.0"]))
+def test_0_5_peer_beside_a_0_6_member_is_refused_and_joins_once_upgraded(
+    cluster: Cluster, version: str
+) -> None:
     between = cluster.node("between").start(python=python_of("0.6.0"))
-    old = cluster.node("old").start(python=python_of("0.5.0"))
+    old = cluster.node("old").start(python=python_of(version))
     cluster.meet(between, old)
     new = cluster.node("new").start()
     cluster.meet(between, new)
@@ -119,9 +122,10 @@ def test_0_5_peer_beside_a_0_6_member_is_refused_and_joins_once_upgraded(cluster
     assert [node.counter("protocol_errors") for node in (old, between, new)] == [0, 0, 0]
 
 
-def test_0_5_seed_is_refused_and_its_data_stays_until_it_is_upgraded(cluster: Cluster) -> None:
+@pytest.mark.parametrize("version", cases(["0.5.0"]))
+def test_0_5_seed_is_refused_and_its_data_stays_until_it_is_upgraded(cluster: Cluster, version: str) -> None:
     old, new = cluster.node("old"), cluster.node("new")
-    cluster.meet(*(node.start(python=python_of("0.5.0")) for node in (old, new)))
+    cluster.meet(*(node.start(python=python_of(version)) for node in (old, new)))
     everywhere((old, new), publish_model(old))
     large_games(old.folder / "games.db", 3)
     everywhere((old, new), old.client.publish("games", old.folder / "games.db").artifact)
