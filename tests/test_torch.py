@@ -12,10 +12,10 @@ from ringgossip.client import Client
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.torch import latest, save
 from tests.helpers.cluster import Cluster
+from tests.helpers.lazy_torch import needs_torch, torch
 
-torch = pytest.importorskip("torch")
 # torch warns that sparse layouts are in beta.
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = [needs_torch, pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
 Pair = namedtuple("Pair", "value step")
 

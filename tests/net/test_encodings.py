@@ -132,6 +132,7 @@ def files(checkpoints: list[dict], dtype: str, form: str) -> Iterator[bytes]:
 @pytest.mark.parametrize(
     ("dtype", "limits"), [("float32", (0.85, 0.78, 0.65, 0.45)), ("bfloat16", (0.70, 0.53, 0.27, 0.04))]
 )
+@pytest.mark.slow
 def test_share_of_a_checkpoint_that_is_sent(checkpoints: list[dict], dtype: str, limits: tuple, form: str):
     saved = list(files(checkpoints, dtype, form))
     shares = [len(sent(SLOW_LINK, new, Older(old))) / len(new) for old, new in zip([None, *saved], saved)]

@@ -19,10 +19,11 @@ import ringgossip.torch
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.torch import Saving, latest, save
 from tests.helpers.cluster import Cluster, Node
+from tests.helpers.lazy_torch import needs_torch, torch
 from tests.helpers.manual import TEXTS
 from tests.helpers.waiting import until
 
-torch = pytest.importorskip("torch")
+pytestmark = needs_torch
 
 
 @pytest.fixture(scope="module")

@@ -17,10 +17,11 @@ from ringgossip.torch import latest
 from tests.helpers.cluster import Cluster, Node, _environment
 from tests.helpers.games import add_games, create_games_db
 from tests.helpers.layouts.replay import Folder
+from tests.helpers.lazy_torch import needs_torch, torch
 from tests.helpers.manual import TEXTS
 from tests.helpers.waiting import TIMEOUT, until
 
-torch = pytest.importorskip("torch")
+pytestmark = needs_torch
 
 EXAMPLES = files("ringgossip.examples")
 PROGRAMS = {
@@ -68,6 +69,7 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
     running.close()
 
 
+@pytest.mark.release
 def test_workers_play_with_each_checkpoint_of_a_trainer(cluster: Cluster, programs: Programs) -> None:
     trainer, player = cluster.start(2)
     spawned = programs.start("selfplay", player, "spawn", 1, 1)
@@ -111,6 +113,7 @@ def test_a_trainer_learns_from_each_game_that_arrives(
     assert learning.wait(TIMEOUT) == 0, programs.said("learn")
 
 
+@pytest.mark.release
 def test_an_actor_plays_with_the_last_weights_of_a_learner(cluster: Cluster, programs: Programs) -> None:
     learner, player = cluster.start(2)
     actor = programs.start("actor", player, 20)
