@@ -60,6 +60,10 @@ CORE_EXPORTS = frozenset({"PeerCore", "queries.Queries", "queries.MemberQueries"
 
 STOPWATCHES = frozenset({"time.monotonic", "time.perf_counter", "time.process_time", "time.thread_time"})
 POLLERS = frozenset({"until", "until_async", "wait_until", "eventually"})
+# Only files with such words are parsed.
+_MAY_DEPEND_ON_SPEED = re.compile(
+    "|".join([*(name.removeprefix("time.") for name in STOPWATCHES), *(f"def _*{name}" for name in POLLERS)])
+)
 
 
 @dataclass(frozen=True)
@@ -79,6 +83,15 @@ class Module:
     def tree(self) -> ast.Module:
         return ast.parse(self.text)
 
+    @cached_property
+    def statements(self) -> list[ast.AST]:
+        """The statements at every nesting level. Unlike `ast.walk`, this skips the many expressions."""
+        found: list[ast.AST] = list(self.tree.body)
+        for node in found:
+            for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+                found += getattr(node, block, ())
+        return found
+
 
 def read_package(folder: Path) -> list[Module]:
     modules = []
@@ -95,7 +108,7 @@ MODULES = read_package(PACKAGE)
 
 def imports(module: Module) -> Iterator[tuple[int, str]]:
     """Yield the line and dotted name of every import in `module`, at any nesting level."""
-    for node in ast.walk(module.tree):
+    for node in module.statements:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
@@ -142,7 +155,7 @@ def impure_imports(module: Module) -> list[str]:
 
 def reach_ins(module: Module) -> list[str]:
     """Return where another package uses more of a `PeerCore` than its inputs and queries."""
-    if module.room == "protocol":
+    if module.room == "protocol" or not re.search("core|query|protocol", module.text):
         return []
     found = [
         (line, target)
@@ -161,7 +174,8 @@ def style_violations(module: Module) -> list[str]:
     found = []
     if not (ast.get_docstring(module.tree) or "").strip():
         found.append(f"{module.name}: has no docstring: say what it does and why")
-    if module.room not in ("cli", "examples") and module.name != "ringgossip.bucket.restore":  # a script
+    may_print = module.room in ("cli", "examples") or module.name == "ringgossip.bucket.restore"  # a script
+    if not may_print and "print" in module.text:
         found += [
             f"{module.name}:{node.lineno}: prints; only cli speaks to the terminal"
             for node in ast.walk(module.tree)
@@ -172,6 +186,8 @@ def style_violations(module: Module) -> list[str]:
 
 def speed_dependence(module: Module) -> list[str]:
     """Return where a test module measures real time, or polls with a helper of its own."""
+    if not _MAY_DEPEND_ON_SPEED.search(module.text):
+        return []
     used = [
         (node.lineno, ast.unparse(node))
         for node in ast.walk(module.tree)

@@ -55,7 +55,7 @@ def commands_of_manual() -> Iterator[tuple[str, str]]:
 
 
 def is_call_of(node: ast.AST, function: str) -> bool:
-    return isinstance(node, ast.Call) and ast.unparse(node.func) == function
+    return isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == function
 
 
 def sample_arguments(call: ast.Call) -> list[object]:
