@@ -8,6 +8,8 @@ import random
 import time
 from pathlib import Path
 
+import pytest
+
 from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import Artifact
@@ -15,7 +17,7 @@ from tests.helpers.cluster import Cluster, Node, everywhere
 from tests.helpers.games import read_committed, start_writer, stop
 from tests.helpers.remains import Remains, read_index, visible, was_committed
 
-KILLS = 20
+MAX_KILLS = 80
 SIZE = 40 * 2**20
 # Transfers must last several seconds: the store syncs every 2 s, and only synced chunks are durable.
 RATE = 10 * 2**20
@@ -40,7 +42,10 @@ class Versions:
             assert root in known.values(), f"{node.name} shows {name}, which nobody published"
 
 
-def test_twenty_kills_at_random_instants_lose_and_tear_nothing(cluster: Cluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("min_kills", [10, pytest.param(20, marks=pytest.mark.release)])
+def test_kills_at_random_instants_lose_and_tear_nothing(
+    cluster: Cluster, tmp_path: Path, min_kills: int
+) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -53,12 +58,17 @@ def test_twenty_kills_at_random_instants_lose_and_tear_nothing(cluster: Cluster,
     database, log = tmp_path / "selfplay.db", tmp_path / "committed"
     cluster.others.append(start_writer(database, log, "wal", seconds=300, pause=0.05))
     versions, kills, kept = Versions(), 0, 0
-    while kills < KILLS:
+
+    def needs_more_kills() -> bool:
+        # Two of three pauses end before the first sync, so by chance all of them may.
+        return kills < (min_kills if kept else MAX_KILLS)
+
+    while needs_more_kills():
         write_checkpoint(tmp_path / "best.pth", SIZE)
         model = versions.add(origin.client.publish("models", tmp_path / "best.pth").artifact)
         games = versions.add(origin.client.publish("games", database).artifact)
         left: dict[str, Remains] = {}
-        while kills < KILLS and not all(victim.holds(model) for victim in victims):
+        while needs_more_kills() and not all(victim.holds(model) for victim in victims):
             time.sleep(rng.uniform(0.0, 3.0))
             before = {victim.name: victim.catalog() for victim in victims}
             for victim in victims:
