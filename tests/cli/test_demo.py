@@ -143,7 +143,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
         os.kill(process, signal.SIGKILL)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_demo_passes_and_leaves_nothing_running(folder: Path) -> None:
     process = demo("--json", "--seconds", "5", folder=folder)
     out, err = process.communicate(timeout=180)
@@ -216,6 +216,8 @@ def test_demo_prints_progress_and_stay_keeps_the_page_open(folder: Path) -> None
         assert "node-1 listens at 127.0.0.1:" in process.stderr.readline()
         # Drain stderr, so that the demo does not block on a full pipe.
         threading.Thread(target=process.stderr.read, daemon=True).start()
+        outcome = next(line for line in process.stdout if "FAILED" in line or "checks passed" in line)
+        assert outcome == "All checks passed.\n"
         verdict = next(line for line in process.stdout if "Ctrl-C ends it" in line)
         page = verdict.split(" and ")[1].split()[0]
         with urllib.request.urlopen(page, timeout=TIMEOUT) as shown:

@@ -92,7 +92,7 @@ def test_unit_for_another_user_repeats_that_users_last_run(tmp_path, monkeypatch
     assert " peer --share games=/g\n" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_faults_in_the_simulators_guide_fit_its_hosts_file(capsys):
     guide = (REPOSITORY / "ringgossip/docs/guides/simulate-faults.md").read_text()
     Path("hosts.yaml").write_text(re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[0])

@@ -27,6 +27,7 @@ def simulate(capsys: Captured, *arguments: object, code: int) -> dict[str, Any]:
     return said
 
 
+@pytest.mark.release
 def test_workers_and_single_seeds_run_the_same_stories(capsys: Captured) -> None:
     batch = simulate(capsys, "--explore", "--seeds", "1..3", "--jobs", 2, code=0)
     assert (batch["passed"], batch["finished"], batch["faults"]) == (True, 3, [])

@@ -103,7 +103,7 @@ def test_study_error_has_its_location(folder: Path, capsys: Captured) -> None:
     assert says(capsys.readouterr().err, "wrong.yaml:5:1: runs: ... from 1")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ctrl_c_prints_what_is_finished(tmp_path: Path) -> None:
     (tmp_path / "1.yaml").write_text(SMALL)
     (tmp_path / "2.yaml").write_text(ENDLESS)

@@ -85,6 +85,7 @@ def test_what_a_killed_program_has_published_still_reaches_others(
         assert client.wait_for("models", "a.safetensors", timeout=TIMEOUT).complete
 
 
+@pytest.mark.release
 def test_three_busy_threads_publish_to_another_node(
     node: Path, other: PeerProcess, tmp_path: Path, program: Callable[..., Any]
 ) -> None:

@@ -57,7 +57,9 @@ PROGRAMS = {"script": SCRIPT, "notebook": NOTEBOOK, "pre-fork": FORKS, "module":
 
 @pytest.mark.slow
 @pytest.mark.parametrize("code", PROGRAMS.values(), ids=PROGRAMS)
-@pytest.mark.parametrize("as_file", [True, False], ids=["a file", "python -c"])
+@pytest.mark.parametrize(
+    "as_file", [True, pytest.param(False, marks=pytest.mark.release)], ids=["a file", "python -c"]
+)
 def test_a_program_has_its_peer(
     code: str, as_file: bool, node: Path, tmp_path: Path, program: Callable[..., Any]
 ) -> None:
@@ -76,7 +78,7 @@ def _healthy(node: Path) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.release)])
 def test_pools_of_workers_share_a_peer(method: str, node: Path) -> None:
     with multiprocessing.get_context(method).Pool(2) as pool:
         assert pool.map(_healthy, [node] * 4) == [True] * 4
@@ -107,7 +109,7 @@ def test_script_folder_is_last_on_the_module_path(monkeypatch: pytest.MonkeyPatc
     assert module_path() == ["/lib/somewhere", str(script)]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_data_loader_workers_can_use_the_peer(node: Path) -> None:
     data = pytest.importorskip("torch.utils.data")
 

@@ -31,10 +31,11 @@ with ringgossip.run_in_thread(sys.argv[1]) as peer:
 """
 
 
-def test_eight_workers_share_one_peer_that_ends_with_the_last(
-    node: Path, program: Callable[..., Any]
+@pytest.mark.parametrize("count", [3, pytest.param(8, marks=pytest.mark.release)])
+def test_workers_share_one_peer_that_ends_with_the_last(
+    node: Path, program: Callable[..., Any], count: int
 ) -> None:
-    workers = [program(WORKER, node) for _ in range(8)]
+    workers = [program(WORKER, node) for _ in range(count)]
     for worker in workers:
         worker.go_on()
     [pid] = {worker.hear() for worker in workers}

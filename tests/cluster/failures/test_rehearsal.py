@@ -1,8 +1,8 @@
 """A whole self-play cluster with its features on, one peer of the last release, and faults in random order.
 
 Players write games and load the best model; a trainer saves it and rotates checkpoints; a store collects the
-games and fills a bucket. Every fault happens twice, between two rounds of their work. `RINGGOSSIP_SEED`
-chooses another order and other victims.
+games and fills a bucket. Every fault happens once or twice, between two rounds of their work.
+`RINGGOSSIP_SEED` chooses another order and other victims.
 """
 
 import hashlib
@@ -16,6 +16,8 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from ringgossip.identity.tokens import join, make_token
 from tests.helpers.cluster import Cluster, Node, each, probe_rounds
@@ -193,7 +195,7 @@ class Rehearsal:
             node.send(signal.SIGHUP)
             node.client.gc()
 
-    def faults(self) -> list[Callable[[], None]]:
+    def faults(self, times: int) -> list[Callable[[], None]]:
         faults: list[Callable[[], None]] = [
             partial(self.crash, self.store),
             lambda: self.crash(self.rng.choice(self.running()[1:])),
@@ -201,7 +203,7 @@ class Rehearsal:
             partial(self.replace_player, drained=False),
             *(self.freeze, self.restart, self.replace_trainer, self.offload, self.tidy),
         ]
-        return self.rng.sample(2 * faults, 2 * len(faults))
+        return self.rng.sample(times * faults, times * len(faults))
 
     # --- checks -----------------------------------------------------------------------------------
 
@@ -220,9 +222,10 @@ class Rehearsal:
         assert content(self.homes[store] / f"run/checkpoint-{self.step}/weights.bin") == weights(self.step)
 
 
-def test_no_promised_game_and_no_last_model_is_lost(cluster: Cluster) -> None:
+@pytest.mark.parametrize("times", [1, pytest.param(2, marks=pytest.mark.release)])
+def test_no_promised_game_and_no_last_model_is_lost(cluster: Cluster, times: int) -> None:
     show = Rehearsal(cluster)
-    for fault in show.faults():
+    for fault in show.faults(times):
         show.work()
         fault()
         show.promised |= collected(show.store)
