@@ -18,8 +18,8 @@ from ringgossip.storage.upkeep.probe import Facilities, PrivateVolumes
 from tests.storage.delivery_site import Site
 from tests.storage.helper_forks import ForkServer
 
-# These files test how helpers start, hang and die, so theirs are started as a peer does it.
-_WITH_REAL_STARTS = ("test_holding", "test_snapshot_locks", "test_snapshots")
+# These files test how helpers start, hang and die, or need them in the test's mount namespace.
+_WITH_REAL_STARTS = ("test_full_disk", "test_holding", "test_snapshot_locks", "test_snapshots")
 
 
 @pytest.fixture(scope="session")

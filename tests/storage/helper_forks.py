@@ -62,6 +62,8 @@ class ForkServer:
 
     def start_helper(self, command: list[str], **options) -> ForkedHelper | subprocess.Popen:
         """Stand in for `subprocess.Popen`."""
+        if command[0] != sys.executable:  # The test wraps Python, for example to drop its rights.
+            return subprocess.Popen(command, **options)
         if os.getpid() != self._owner:
             # A test kills its forked children at any time, which could leave a reply on the shared socket.
             return subprocess.Popen(command, **options)
