@@ -28,6 +28,11 @@ from ringgossip.simulation.world import World
 from tests.helpers.artifacts import CLUSTER
 
 KB = 1000
+# Probes are most of an idle cluster's work. A suspicion still lasts about as long as by default, so a crash
+# is noticed some ten seconds later. No other timer changes.
+RARE_PROBES = ProtocolSettings().with_values(
+    {"membership.probe_interval": 5, "membership.suspicion_alpha": 1}
+)
 _tickets = count(1_000_000)
 
 
@@ -38,6 +43,11 @@ def world_of(*specs: PeerSpec, seed: int = 1, **more: Any) -> World:
     assert world.run_until(lambda: linked(world), 20.0) is not None
     world.run(4.0)
     return world
+
+
+def long_world_of(*specs: PeerSpec, **more: Any) -> World:
+    """Like `world_of`, but with rare probes: for tests that run for minutes, and time no failure."""
+    return world_of(*specs, settings=RARE_PROBES, **more)
 
 
 def rules_of(

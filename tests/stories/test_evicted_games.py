@@ -10,7 +10,7 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.wire.messages import Holding
-from tests.helpers.cores import KB, core, holders, publish_with, world_of
+from tests.helpers.cores import KB, core, holders, long_world_of, publish_with
 
 pytestmark = pytest.mark.slow
 RULES = RuleSettings(copies=2, repair_after_seconds=30, disk=DiskRules(floor_bytes=0))
@@ -19,7 +19,7 @@ LIMITED = replace(RULES, keep=(Keep(kind="games", newest=1),))
 
 def cluster(rules=LIMITED, trainers=4):
     specs = (PeerSpec(f"t{n}", role="training", rules=rules) for n in range(trainers))
-    return world_of(PeerSpec("player", rules=RULES), *specs)
+    return long_world_of(PeerSpec("player", rules=RULES), *specs)
 
 
 def clean_up(world, **second):
@@ -89,7 +89,9 @@ def test_keeper_of_a_predecessor_is_not_late_for_the_file_that_it_has_evicted():
 
 def test_lasting_author_does_not_let_the_last_lasting_replica_go():
     spots = [PeerSpec(f"s{n}", role="training", ephemeral=True, rules=RULES) for n in range(2)]
-    world = world_of(PeerSpec("player", rules=RULES), PeerSpec("t", role="training", rules=LIMITED), *spots)
+    world = long_world_of(
+        PeerSpec("player", rules=RULES), PeerSpec("t", role="training", rules=LIMITED), *spots
+    )
     for name in "old.db", "new.db":
         world.publish(0, "games", name, size=10 * KB)
         world.run(5.0)

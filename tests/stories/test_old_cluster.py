@@ -16,7 +16,7 @@ from ringgossip.protocol.replicas.removal import eviction
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.wire.messages import Records
-from tests.helpers.cores import core, world_of
+from tests.helpers.cores import core, long_world_of
 
 pytestmark = pytest.mark.slow
 RULES = RuleSettings(copies=1, repair_after_seconds=40)
@@ -33,7 +33,7 @@ def _hundreds_are_many(monkeypatch):
 
 def cluster(trainer=RULES, player=RULES):
     trainers = (PeerSpec(name, role="training", rules=trainer) for name in "ab")
-    return world_of(*trainers, PeerSpec("player", rules=player), PeerSpec("visitor", rules=RULES))
+    return long_world_of(*trainers, PeerSpec("player", rules=player), PeerSpec("visitor", rules=RULES))
 
 
 def play(world, author, jobs):
@@ -140,7 +140,7 @@ def test_newcomer_gets_the_records_of_models_before_those_of_games(monkeypatch):
     ("limit", "is_in_use", "warns"), [(3, True, False), (2, True, True), (2, False, False)]
 )
 def test_token_in_use_warns_before_its_limit(limit, is_in_use, warns):
-    world = world_of(PeerSpec("a"), PeerSpec("b", joined=True), PeerSpec("c", joined=True))
+    world = long_world_of(PeerSpec("a"), PeerSpec("b", joined=True), PeerSpec("c", joined=True))
     core(world, 0).machines.token_admission._at_once = 1.2 * limit
     for index in () if is_in_use else (1, 2):
         world.crash(index)

@@ -14,7 +14,7 @@ from ringgossip.protocol.replicas.removal.guard import Unmet
 from ringgossip.protocol.requests.answers import RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
-from tests.helpers.cores import core, drain, holders, publish_with, request, told, world_of
+from tests.helpers.cores import core, drain, holders, long_world_of, publish_with, request, told
 
 NAME = "best.pth"
 FLAT = DeliverRule(kind="models", folder=Path("/models"))
@@ -22,7 +22,7 @@ FLAT = DeliverRule(kind="models", folder=Path("/models"))
 
 def trainers(count, *others, copies=2, **spec):
     rules = RuleSettings(copies=copies, deliver=(FLAT,))
-    return world_of(*(PeerSpec(f"t{n}", rules=rules, **spec) for n in range(count)), *others)
+    return long_world_of(*(PeerSpec(f"t{n}", rules=rules, **spec) for n in range(count)), *others)
 
 
 def reader(*deliver, **spec):

@@ -7,6 +7,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.bucket import SimulatedBucket
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.cores import RARE_PROBES
 
 KEYS = Bucket(url="s3://bucket")
 MB = 1_000_000
@@ -20,7 +21,7 @@ def spec(
 
 def started(*specs: PeerSpec, first: int | None = None, seeds: tuple[int, ...] = (0,)) -> World:
     """Start the `first` peers, or all."""
-    world = World(specs, seed=3, wire="real", seeds=seeds)
+    world = World(specs, seed=3, wire="real", seeds=seeds, settings=RARE_PROBES)
     world.start(*range(first or len(specs)))
     world.run(15.0)
     return world

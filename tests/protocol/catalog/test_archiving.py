@@ -10,7 +10,7 @@ from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from tests.helpers.artifacts import Origin, manifest_of
-from tests.helpers.cores import KB, core, holders, request, world_of
+from tests.helpers.cores import KB, core, holders, long_world_of, request
 
 KEY = ArtifactKey("models", "n0", "m.pth")
 
@@ -18,7 +18,7 @@ KEY = ArtifactKey("models", "n0", "m.pth")
 def cluster(seconds: int = 0, bucket: Bucket | None = None, want: tuple[str, ...] = ("models",)) -> World:
     retention = (RetentionRule(kind="models", seconds=seconds),) if seconds else ()
     author = RuleSettings(copies=0, retention=retention)
-    world = world_of(
+    world = long_world_of(
         PeerSpec("n0", rules=author), PeerSpec("n1", rules=RuleSettings(copies=0, want=want, bucket=bucket))
     )
     world.publish(0, "models", KEY.name, size=10 * KB)

@@ -16,7 +16,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.storage.delivery.contents import Content
 from ringgossip.storage.delivery.ledger import Entry
-from tests.helpers.cores import KB, core, world_of
+from tests.helpers.cores import KB, core, long_world_of
 
 USUAL = RuleSettings(want=("models",), copies=1)
 SLOT = Slot("models", "", "best")
@@ -24,7 +24,9 @@ READER = 2
 
 
 def cluster(author: RuleSettings = USUAL, reader: RuleSettings = USUAL) -> World:
-    return world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((author, USUAL, reader))])
+    return long_world_of(
+        *[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((author, USUAL, reader))]
+    )
 
 
 def publish(world: World, index: int, name: str = "best", size: int = 100 * KB) -> None:
@@ -84,7 +86,9 @@ def test_by_node_overrides_the_path_of_a_kind() -> None:
 def test_flat_games_come_from_the_author_whose_file_has_arrived() -> None:
     rules = replace(USUAL, want=("games",))
     slow = replace(rules, bandwidth=replace(rules.bandwidth, send_bytes_per_second=1e6))
-    world = world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((rules, slow, rules))])
+    world = long_world_of(
+        *[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((rules, slow, rules))]
+    )
     for author, size in ((0, 100 * KB), (1, 500_000 * KB)):
         world.publish(author, "games", "g.db", size=size)
         world.run(20.0)
@@ -93,7 +97,7 @@ def test_flat_games_come_from_the_author_whose_file_has_arrived() -> None:
 
 def test_flat_games_stay_with_their_first_living_author() -> None:
     rules = replace(USUAL, want=("games",))
-    world = world_of(*[PeerSpec(f"n{index}", rules=rules) for index in range(3)])
+    world = long_world_of(*[PeerSpec(f"n{index}", rules=rules) for index in range(3)])
     slot, query, entry = Slot("games", "", "g.db"), core(world, READER).query, None
     for author in (0, 1, READER):
         world.publish(author, "games", "g.db", size=(100 + author) * KB)
@@ -111,7 +115,9 @@ def test_flat_games_stay_with_their_first_living_author() -> None:
 def test_version_hidden_by_an_expiry_is_not_delivered_while_its_successor_arrives() -> None:
     expiring = replace(USUAL, retention=(RetentionRule(kind="models", newest=1),))
     slow = replace(USUAL, bandwidth=replace(USUAL.bandwidth, send_bytes_per_second=1e6))
-    world = world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((expiring, slow, USUAL))])
+    world = long_world_of(
+        *[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((expiring, slow, USUAL))]
+    )
     for author, name in ((1, "best"), (0, "best"), (0, "other")):
         publish(world, author, name)
     world.run(200.0)

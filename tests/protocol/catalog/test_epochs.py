@@ -11,14 +11,16 @@ from ringgossip.filters import Filter
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import core, drain, holders, publish_with, request, world_of
+from tests.helpers.cores import core, drain, holders, long_world_of, publish_with, request
 
 KEY = ArtifactKey("games", "n0", "g.db")
 TAKES = RuleSettings(want=("games",), copies=1)
 
 
 def cluster(*rules, ephemeral=()):
-    return world_of(*(PeerSpec(f"n{i}", rules=one, ephemeral=i in ephemeral) for i, one in enumerate(rules)))
+    return long_world_of(
+        *(PeerSpec(f"n{i}", rules=one, ephemeral=i in ephemeral) for i, one in enumerate(rules))
+    )
 
 
 def batch(world, games=100, **fields):
@@ -139,7 +141,7 @@ def test_later_epoch_is_no_pledge_for_an_earlier_one():
 
 def test_new_data_folder_with_the_same_sequence_overwrites_nothing():
     for seed in range(1, 5):  # Either record may win the tie.
-        world = world_of(PeerSpec("n0", rules=TAKES), PeerSpec("n1", rules=TAKES), seed=seed)
+        world = long_world_of(PeerSpec("n0", rules=TAKES), PeerSpec("n1", rules=TAKES), seed=seed)
         first = batch(world)
         world.crash(1), world.crash(0)
         world.wipe(0)

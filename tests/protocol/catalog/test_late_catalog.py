@@ -7,7 +7,7 @@ from ringgossip.events import OriginEquivocated
 from ringgossip.protocol.core import Draft
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, publish_with, told, world_of
+from tests.helpers.cores import KB, core, long_world_of, publish_with, told
 
 TAKES = RuleSettings(want=("models",), copies=1)
 
@@ -16,7 +16,7 @@ TAKES = RuleSettings(want=("models",), copies=1)
 @pytest.mark.parametrize("versions", [1, 3])
 @pytest.mark.parametrize("late", ["a", "z"])  # The smaller name wins a tie of stamps.
 def test_last_deliberate_publication_counts(is_leftover, versions, late):
-    world = world_of(PeerSpec("m", rules=TAKES), PeerSpec(late, rules=TAKES))
+    world = long_world_of(PeerSpec("m", rules=TAKES), PeerSpec(late, rules=TAKES))
     world.crash(1)
     for _ in range(versions):
         publish_with(world, 0, "models", "best")
@@ -35,7 +35,7 @@ def test_last_deliberate_publication_counts(is_leftover, versions, late):
 
 @pytest.mark.parametrize("seed", [1, 2, 3])  # Either record may win the tie of sequences.
 def test_leftover_of_a_new_data_folder_gives_way_to_the_earlier_version(seed):
-    world = world_of(PeerSpec("n0", rules=TAKES), PeerSpec("n1", rules=TAKES), seed=seed)
+    world = long_world_of(PeerSpec("n0", rules=TAKES), PeerSpec("n1", rules=TAKES), seed=seed)
     trained = publish_with(world, 0, "models", "best", life=Life(modified_ns=2 * 10**9))
     world.crash(0), world.crash(1)
     world.wipe(0)
@@ -49,7 +49,7 @@ def test_leftover_of_a_new_data_folder_gives_way_to_the_earlier_version(seed):
 
 
 def test_leftover_gives_way_also_if_the_first_exchange_was_with_another_newcomer():
-    world = world_of(*(PeerSpec(name, rules=TAKES) for name in ("new", "other", "trainer")))
+    world = long_world_of(*(PeerSpec(name, rules=TAKES) for name in ("new", "other", "trainer")))
     world.crash(0), world.crash(1)
     world.run(90.0)
     publish_with(world, 2, "models", "best")
@@ -66,7 +66,7 @@ def test_leftover_gives_way_also_if_the_first_exchange_was_with_another_newcomer
 @pytest.mark.parametrize("end", ["withdrawn", "expired", ""])
 @pytest.mark.parametrize("since", ["nothing", "changed", "published", "pinned"])
 def test_unchanged_file_of_a_replaced_author_ends_again(end, since):
-    world = world_of(PeerSpec("n0", rules=TAKES), PeerSpec("n1", rules=TAKES))
+    world = long_world_of(PeerSpec("n0", rules=TAKES), PeerSpec("n1", rules=TAKES))
     keys = [ArtifactKey("models", "n0", f"m{n}") for n in range(6)]  # Either record may win a tie.
 
     def contents():

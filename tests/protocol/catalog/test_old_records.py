@@ -10,7 +10,7 @@ from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from tests.helpers.artifacts import Origin, manifest_of
-from tests.helpers.cores import core
+from tests.helpers.cores import RARE_PROBES, core
 
 DAY = 86400
 COUNT = 2000
@@ -18,7 +18,11 @@ COUNT = 2000
 
 def idle_calls(count: int, lifetime: int) -> int:
     """Return the calls that two peers with these records make in ten idle minutes."""
-    world = World([PeerSpec(name, "training", rules=RuleSettings(copies=1)) for name in "ab"], check=False)
+    world = World(
+        [PeerSpec(name, "training", rules=RuleSettings(copies=1)) for name in "ab"],
+        settings=RARE_PROBES,
+        check=False,
+    )
     gone, life = Origin("gone", world.authority), Life(1000 * (EPOCH - 2 * DAY), lifetime=lifetime)
     for node in world.nodes:
         node.disk.put_certificate(gone.signer.certificate.der)

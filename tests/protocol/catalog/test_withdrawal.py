@@ -17,7 +17,7 @@ from ringgossip.protocol.core import Draft
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import KB, core, holders, sync, told, wanting_of, world_of
+from tests.helpers.cores import KB, core, holders, long_world_of, sync, told, wanting_of
 
 KEY = ArtifactKey("models", "n0", "best.pth")
 
@@ -25,7 +25,7 @@ KEY = ArtifactKey("models", "n0", "best.pth")
 def takers(count: int = 3, **rules: Any) -> World:
     """Return a cluster of peers that want every kind."""
     settings = RuleSettings(**{"want": tuple(KINDS), "copies": 1, **rules})
-    return world_of(*[PeerSpec(f"n{index}", rules=settings) for index in range(count)])
+    return long_world_of(*[PeerSpec(f"n{index}", rules=settings) for index in range(count)])
 
 
 def listed(world: World, index: int) -> list[str]:
@@ -102,7 +102,7 @@ def test_republishing_same_bytes_after_withdrawal_gets_new_sequence() -> None:
 def test_withdrawal_cancels_running_transfer() -> None:
     settings = RuleSettings(want=tuple(KINDS), copies=1)
     specs = [PeerSpec(f"n{index}", rules=settings) for index in range(2)]
-    world = world_of(*specs, carrier="pieces")
+    world = long_world_of(*specs, carrier="pieces")
     world.limit(0, up=100.0 * KB, down=None)
     publish(world, size=5000 * KB)
     assert core(world, 1).query.transfers()
@@ -151,7 +151,7 @@ def test_keep_evicts_withdrawn_artifacts_outside_its_rule_without_pledges() -> N
         PeerSpec(f"n{index}", rules=RuleSettings(want=tuple(KINDS), copies=3, keep=keep))
         for index, keep in enumerate(((), (Keep(kind="models", newest=2),)))
     ]
-    world = world_of(*specs)
+    world = long_world_of(*specs)
     for name in ("a.pth", "b.pth", "c.pth"):
         publish(world, name)
     world.run(200.0)

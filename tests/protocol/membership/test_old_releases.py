@@ -14,7 +14,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 from ringgossip.protocol.peer import on_links
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
-from tests.helpers.cores import KB, core, drain, holders, linked, told, world_of
+from tests.helpers.cores import KB, core, drain, holders, linked, long_world_of, told, world_of
 
 OLD = "ringgossip 0.5.0"
 
@@ -115,8 +115,9 @@ def test_copy_of_a_peer_that_went_back_does_not_count(software: dict[int, str]) 
     assert drain(world, 0, 10.0).below
 
 
+@pytest.mark.slow
 def test_artifacts_of_a_refused_author_are_lost_only_once_it_is_gone(software: dict[int, str]) -> None:
-    world = world_of(PeerSpec("new"), PeerSpec("author"), carrier="pieces")
+    world = long_world_of(PeerSpec("new"), PeerSpec("author"), carrier="pieces")
     world.limit(1, up=10 * KB, down=None)
     world.publish(1, "models", "best.pth", size=10_000 * KB)
     world.run(3.0)

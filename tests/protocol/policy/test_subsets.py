@@ -9,7 +9,7 @@ from ringgossip.filters import Filter, filters_of, with_filters
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.disk import DiskTimes
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import core, holders, quiet, sync, wanting_of, world_of
+from tests.helpers.cores import core, holders, long_world_of, quiet, sync, wanting_of
 
 KB = 1000
 BOARDS = ("hex8", "go19", "square8", "shogi")
@@ -29,7 +29,7 @@ def publish(world: World, name: str, kind: str = "games", **metadata: object) ->
 
 @pytest.mark.slow
 def test_node_gets_what_its_filters_match_and_counts_as_a_copy() -> None:
-    world = world_of(
+    world = long_world_of(
         wanting("author"),
         wanting("hex", {"kind": "games", "board_type": "hex8"}, {"kind": "models", "match": "hex8_*"}),
         wanting("run", {"kind": "games", "metadata": {"run": 7}}, role="coordinator"),
@@ -54,13 +54,17 @@ def test_node_gets_what_its_filters_match_and_counts_as_a_copy() -> None:
 
 def test_filter_that_is_too_long_to_advertise_still_applies() -> None:
     name = "x" * 150
-    world = world_of(wanting("author", copies=0), wanting("picky", {"kind": "npz", "match": name}, copies=0))
+    world = long_world_of(
+        wanting("author", copies=0), wanting("picky", {"kind": "npz", "match": name}, copies=0)
+    )
     assert publish(world, name, "npz") == {"picky"}
     assert publish(world, "other", "npz") == set()
 
 
 def test_reloaded_filter_fetches_what_was_published_before() -> None:
-    world = world_of(wanting("author", copies=0), wanting("late", {"kind": "npz", "match": "a"}, copies=0))
+    world = long_world_of(
+        wanting("author", copies=0), wanting("late", {"kind": "npz", "match": "a"}, copies=0)
+    )
     assert publish(world, "b", "npz") == set()
     rules = RuleSettings(want=[{"kind": "npz", "match": "b"}], copies=0)
     world.nodes[1].give(3, 0, core(world, 1).change_rules, rules)
@@ -71,7 +75,7 @@ def test_reloaded_filter_fetches_what_was_published_before() -> None:
 
 def test_one_node_of_a_storage_group_pulls_what_several_want() -> None:
     wish = {"kind": "npz", "match": "a"}
-    world = world_of(wanting("author"), *(wanting(name, wish, storage_group="nfs") for name in "xy"))
+    world = long_world_of(wanting("author"), *(wanting(name, wish, storage_group="nfs") for name in "xy"))
     publish(world, "a", "npz")
     key = ArtifactKey("npz", "author", "a")
     assert sorted(bool(wanting_of(core(world, 0), key, name)) for name in "xy") == [False, True]
@@ -90,7 +94,7 @@ def test_data_larger_than_any_disk_gets_its_copies_and_keeps_them_after_a_loss()
         )
         for board in BOARDS[:3]  # No node wants the fourth board.
     ]
-    world = world_of(*players, *trainers)
+    world = long_world_of(*players, *trainers)
     games = [(index % 6, f"{index}.db", BOARDS[index % 4]) for index in range(count)]
     for author, name, board in games:
         world.publish(author, "games", name, size=size, metadata={"board_type": board})
@@ -104,7 +108,7 @@ def test_data_larger_than_any_disk_gets_its_copies_and_keeps_them_after_a_loss()
     assert all(board in found for (_, _, board), found in zip(games, placed()) if board != "shogi")
     assert not world.problems()
     world.crash(6, machine=True)
-    assert world.run_until(lambda: all(len(found) >= 3 for found in placed()), 1200.0) is not None
+    assert world.run_until(lambda: all(len(found) >= 3 for found in placed()), 1200.0, step=5.0) is not None
 
 
 def test_advertised_filters_are_bounded_and_unreadable_ones_are_ignored() -> None:
@@ -127,12 +131,12 @@ def test_exclude_is_advertised_beside_the_word_that_earlier_releases_read() -> N
 
 
 def test_excluded_name_gets_only_its_backup_copies() -> None:
-    world = world_of(*(wanting(f"n{n}", {"kind": "games", "exclude": ["merged*"]}) for n in range(4)))
+    world = long_world_of(*(wanting(f"n{n}", {"kind": "games", "exclude": ["merged*"]}) for n in range(4)))
     assert [len(publish(world, name)) for name in ("played.db", "merged.db")] == [3, 1]
 
 
 def test_sync_filters_by_any_metadata_and_fails_if_nothing_matches() -> None:
-    world = world_of(*quiet(2))
+    world = long_world_of(*quiet(2))
     publish(world, "canonical_go19_2p.db", run="a")
     publish(world, "other.db", run="a")
     report = sync(world, 1, data_type="games", source_node="n0", board_type="go19", metadata=(("run", "a"),))

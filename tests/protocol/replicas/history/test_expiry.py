@@ -12,7 +12,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, RemoveCopy
 from ringgossip.protocol.settings import RuleSettings, rules_of
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, told, world_of
+from tests.helpers.cores import KB, core, long_world_of, told
 from tests.helpers.manual import TEXTS
 
 DAY = 86400
@@ -22,7 +22,7 @@ KEY = ArtifactKey("games", "n0", "g.db")
 def cluster(*rules, count=3, ephemeral=()):
     """Return peers that take everything; only the first has retention rules."""
     usual = RuleSettings(want=tuple(KINDS), copies=1)
-    return world_of(
+    return long_world_of(
         *[
             PeerSpec(
                 f"n{index}",

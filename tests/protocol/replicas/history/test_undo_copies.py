@@ -12,7 +12,7 @@ from ringgossip.protocol.replicas.history.undo_copies import WEEK
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, drain, publish_with, request, world_of
+from tests.helpers.cores import KB, core, drain, long_world_of, publish_with, request
 
 TAKES = RuleSettings(want=("models",), copies=1)
 TRAINER, PLAYER, OTHER = 0, 1, 2
@@ -22,7 +22,7 @@ WITH_UNDO = ["best@1", "best@2", "step-1@1", "step-2@1"]
 
 def cluster(*retention, players=1, **rules):
     trainer = PeerSpec("t", rules=replace(TAKES, retention=retention))
-    return world_of(trainer, *(PeerSpec(f"p{n}", rules=replace(TAKES, **rules)) for n in range(players)))
+    return long_world_of(trainer, *(PeerSpec(f"p{n}", rules=replace(TAKES, **rules)) for n in range(players)))
 
 
 def save(world, name, **terms):
@@ -225,7 +225,7 @@ def test_copies_are_neither_repaired_nor_handed_over_and_fail_no_drain():
 def test_slow_backup_holder_keeps_its_last_checkpoint_until_it_has_a_newer_one():
     rules = RuleSettings(copies=2, retention=(RetentionRule(kind="models", newest=1),))
     backup = PeerSpec("backup", role="backbone", rules=RuleSettings(copies=2), down=200 * KB)
-    world = world_of(PeerSpec("t", rules=rules), backup, PeerSpec("fast", rules=TAKES))
+    world = long_world_of(PeerSpec("t", rules=rules), backup, PeerSpec("fast", rules=TAKES))
     first = publish_with(world, TRAINER, "models", "step-1")
     world.run(60.0)
     assert not core(world, PLAYER).machines.rules.takes(first)

@@ -13,7 +13,7 @@ from ringgossip.protocol.replicas.holdings.absent_holders import max_awaited
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import ABSENT_KEY_BYTES, AbsentHolder
-from tests.helpers.cores import KB, act, core, drain, holders, told, world_of
+from tests.helpers.cores import KB, act, core, drain, holders, long_world_of, told
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,9 @@ WAIT = 200.0
 def empty_fleet(wait: float = WAIT, **trainer) -> World:
     rules = RuleSettings(repair_after_seconds=wait)
     players = [PeerSpec(f"p{index}", rules=rules) for index in (AUTHOR, *OTHERS)]
-    return world_of(PeerSpec("trainer", role="training", rules=rules, **trainer), *players, carrier="pieces")
+    return long_world_of(
+        PeerSpec("trainer", role="training", rules=rules, **trainer), *players, carrier="pieces"
+    )
 
 
 def fleet(wait: float = WAIT, size: int = 200 * KB, **trainer) -> World:

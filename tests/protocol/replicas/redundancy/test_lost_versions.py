@@ -10,7 +10,7 @@ from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.views import ArtifactView
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import KB, core, drain, holders, rows, sync, told, world_of
+from tests.helpers.cores import KB, core, drain, holders, long_world_of, rows, sync, told
 
 KEY = ArtifactKey("games", "worker", "games.db")
 TAKER = RuleSettings(want=("games",), copies=0)
@@ -33,7 +33,7 @@ def died_in_transfer(
 ) -> World:
     """Return a world where only the keeper has version 1 and the worker died uploading a newer one."""
     slow = replace(IDLE, bandwidth=replace(IDLE.bandwidth, send_bytes_per_second=1e6))
-    world = world_of(
+    world = long_world_of(
         PeerSpec("worker", rules=slow), PeerSpec("keeper", rules=keeper), PeerSpec("late", rules=late)
     )
     world.crash(LATE)
@@ -115,7 +115,7 @@ def test_lost_artifact_is_reported_once_stays_listed_and_returns_with_its_holder
 
 
 def test_gone_ephemeral_node_is_no_holder_and_leaves_the_verdicts_after_an_hour() -> None:
-    world = world_of(
+    world = long_world_of(
         PeerSpec("worker", rules=IDLE),
         PeerSpec("keeper", rules=TAKER),
         PeerSpec("spot", ephemeral=True, rules=TAKER),
@@ -141,7 +141,7 @@ def test_gone_ephemeral_node_is_no_holder_and_leaves_the_verdicts_after_an_hour(
 def archive() -> World:
     """Return a world where the worker is gone, a persistent node has its games, and two spots joined."""
     rules = RuleSettings(want=(), copies=3)
-    world = world_of(
+    world = long_world_of(
         PeerSpec("worker", ephemeral=True, rules=rules),
         PeerSpec("keeper", rules=rules),
         *(PeerSpec(f"spot{number}", ephemeral=True, rules=rules) for number in (1, 2)),
@@ -179,7 +179,7 @@ def test_drain_of_the_only_persistent_holder_still_uses_spots() -> None:
 def test_explicit_copies_still_reach_as_many_spots_as_are_needed() -> None:
     rules = RuleSettings(want=(), copies=3)
     spots = [PeerSpec(f"spot{number}", ephemeral=True, rules=rules) for number in (1, 2)]
-    world = world_of(PeerSpec("worker", rules=rules), PeerSpec("keeper", rules=rules), *spots)
+    world = long_world_of(PeerSpec("worker", rules=rules), PeerSpec("keeper", rules=rules), *spots)
     publish(world)
     world.run(200.0)
     assert holders(world, *KEY) == {"worker", "keeper"}

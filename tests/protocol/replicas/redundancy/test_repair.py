@@ -13,7 +13,19 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import OfferAnswered
-from tests.helpers.cores import KB, act, core, drain, holders, publish_with, quiet, rows, sync, told, world_of
+from tests.helpers.cores import (
+    KB,
+    act,
+    core,
+    drain,
+    holders,
+    long_world_of,
+    publish_with,
+    quiet,
+    rows,
+    sync,
+    told,
+)
 
 NONE = RuleSettings(copies=0)
 
@@ -21,7 +33,7 @@ NONE = RuleSettings(copies=0)
 def ephemeral(*others: PeerSpec, seed: int = 1, carrier: str = "unlimited") -> World:
     """Return a cluster of one ephemeral node, whose rules ask for no copies, and `others`."""
     vast = PeerSpec("vast-1", ephemeral=True, rules=NONE)
-    return world_of(vast, *others, seed=seed, carrier=carrier)
+    return long_world_of(vast, *others, seed=seed, carrier=carrier)
 
 
 def test_ephemeral_node_writes_through_to_two_persistent_nodes() -> None:
@@ -33,7 +45,7 @@ def test_ephemeral_node_writes_through_to_two_persistent_nodes() -> None:
 
 
 def test_a_persistent_node_writes_nothing_through() -> None:
-    world = world_of(*quiet(3))
+    world = long_world_of(*quiet(3))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(200.0)
     assert holders(world, "games", "n0", "games.db") == {"n0"}
@@ -49,7 +61,7 @@ def test_write_through_uses_one_node_per_storage_group() -> None:
 
 
 def test_missing_copies_are_reported_with_their_age() -> None:
-    world = world_of(*quiet(3, copies=2))
+    world = long_world_of(*quiet(3, copies=2))
     world.crash(2)
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(200.0)
@@ -64,7 +76,7 @@ def test_missing_copies_are_reported_with_their_age() -> None:
 
 
 def test_no_alarm_when_cluster_is_too_small_for_the_copy_target() -> None:
-    world = world_of(*quiet(2, copies=3))
+    world = long_world_of(*quiet(2, copies=3))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(200.0)
     assert holders(world, "games", "n0", "games.db") == {"n0", "n1"}
@@ -75,7 +87,7 @@ def test_no_alarm_when_cluster_is_too_small_for_the_copy_target() -> None:
 
 
 def test_cluster_of_one_node_has_a_note_and_no_alarm() -> None:
-    world = world_of(*quiet(1, copies=3))
+    world = long_world_of(*quiet(1, copies=3))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(900.0)
     assert not told(world, 0, CopiesMissing)
@@ -83,7 +95,7 @@ def test_cluster_of_one_node_has_a_note_and_no_alarm() -> None:
 
 
 def test_departed_ephemeral_node_is_not_expected_to_hold_a_copy() -> None:
-    world = world_of(*quiet(2, copies=2), PeerSpec("spot", ephemeral=True))
+    world = long_world_of(*quiet(2, copies=2), PeerSpec("spot", ephemeral=True))
     world.crash(2)
     world.publish(0, "models", "best.pth", size=300 * KB)
     world.run(200.0)
@@ -92,7 +104,7 @@ def test_departed_ephemeral_node_is_not_expected_to_hold_a_copy() -> None:
 
 
 def test_repair_intervals_are_jittered() -> None:
-    world = world_of(*quiet(2))
+    world = long_world_of(*quiet(2))
     lengths = []
     for _ in range(4):
         begins = core(world, 0).machines.repair.next_wakeup()
@@ -103,7 +115,7 @@ def test_repair_intervals_are_jittered() -> None:
 
 
 def test_the_alarm_ends_when_the_copies_are_there() -> None:
-    world = world_of(*quiet(3, copies=2))
+    world = long_world_of(*quiet(3, copies=2))
     world.crash(2)
     world.run(30.0)
     world.publish(0, "games", "games.db", size=300 * KB)
@@ -130,7 +142,7 @@ def test_drain_sends_most_endangered_first_over_slow_uplink() -> None:
 
 
 def test_drain_completes_when_all_attainable_copies_exist() -> None:
-    world = world_of(*quiet(3))
+    world = long_world_of(*quiet(3))
     for number in range(20):
         world.publish(0, "npz", f"{number}.npz", size=100 * KB)
     world.run(1.0)
@@ -143,7 +155,7 @@ def test_drain_completes_when_all_attainable_copies_exist() -> None:
 
 
 def test_drain_without_peers_reports_missing_copies_immediately() -> None:
-    world = world_of(*quiet(1, copies=1))
+    world = long_world_of(*quiet(1, copies=1))
     world.publish(0, "games", "games.db")
     world.run(20.0)
     report = drain(world, 0, 30.0)
@@ -190,7 +202,7 @@ def test_crash_without_notice_loses_at_most_the_last_cycle() -> None:
 
 
 def test_holder_replicates_artifacts_of_a_dead_origin() -> None:
-    world = world_of(*quiet(4, copies=2))
+    world = long_world_of(*quiet(4, copies=2))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(10.0)
     first = holders(world, "games", "n0", "games.db") - {"n0"}
@@ -222,7 +234,7 @@ def test_undialable_holders_get_copies_via_a_reachable_peer() -> None:
 
 @pytest.mark.slow
 def test_no_extra_holders_are_asked_while_chosen_ones_download() -> None:
-    world = world_of(*quiet(6, copies=2), carrier="pieces")
+    world = long_world_of(*quiet(6, copies=2), carrier="pieces")
     world.limit(0, up=20.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=2500 * KB)
     world.run(110.0)  # the first copy takes 125 seconds
@@ -244,7 +256,9 @@ def test_refusal_not_visible_in_metadata_is_reported_once() -> None:
 
 
 def test_copy_is_confirmed_even_if_content_exists_under_another_name() -> None:
-    world = world_of(*(PeerSpec(f"n{index}", rules=RuleSettings(want=tuple(KINDS))) for index in range(3)))
+    world = long_world_of(
+        *(PeerSpec(f"n{index}", rules=RuleSettings(want=tuple(KINDS))) for index in range(3))
+    )
     world.publish(1, "models", "best.pth", size=3000 * KB)
     world.run(3.0)
     moved = world.counter("chunk_bytes_received")
@@ -317,7 +331,7 @@ def test_open_drain_copies_versions_that_are_published_during_it() -> None:
 def only_holder_outside(zone: str, ephemeral: bool = False) -> World:
     """Return a cluster in which `far` has the only copy outside `eu`, and `late`, in `zone`, has none."""
     takes, idle = RuleSettings(want=("models",), copies=1), RuleSettings(want=(), copies=1)
-    world = world_of(
+    world = long_world_of(
         PeerSpec("author", zone="eu", rules=idle),
         PeerSpec("near", zone="eu", rules=takes),
         PeerSpec("far", zone="us", rules=takes),

@@ -15,7 +15,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.storage.delivery.ledger import Entry
-from tests.helpers.cores import KB, core, world_of
+from tests.helpers.cores import KB, core, long_world_of
 
 USUAL = RuleSettings(want=("models", "files"), copies=1)
 NO_RESERVE = replace(USUAL, keep=(Keep(kind="files", bytes=15 * KB),), disk=DiskRules(floor_bytes=0))
@@ -27,7 +27,7 @@ class Folder:
 
     def __init__(self, kind: str = "models", *, links: bool = False, **limit: int) -> None:
         rules = [USUAL, USUAL, replace(USUAL, keep=(Keep(kind=kind, **limit),))]
-        self.world = world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate(rules)])
+        self.world = long_world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate(rules)])
         self.kind, self.links, self.is_blocked = kind, links, False
         self.files: dict[str, Record] = {}
         self.began_at = math.inf

@@ -15,7 +15,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Pledged, PledgeWanted
 from tests.helpers.artifacts import Origin, manifest_of
-from tests.helpers.cores import KB, core, holders, publish_with, sync, told, world_of
+from tests.helpers.cores import KB, core, holders, long_world_of, publish_with, sync, told
 from tests.helpers.facts import says
 
 
@@ -29,7 +29,7 @@ def keepers(*rules: Keep | None, copies: int = 1, groups: dict[int, str] | None 
         )
         for index, rule in enumerate(rules)
     ]
-    return world_of(*specs)
+    return long_world_of(*specs)
 
 
 def fill(world: World, count: int = 5) -> None:

@@ -10,7 +10,7 @@ from ringgossip.events import ArtifactCompleted
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, sync, told, world_of
+from tests.helpers.cores import KB, core, long_world_of, sync, told
 
 USUAL = RuleSettings(want=tuple(KINDS), copies=1)
 NAMES = ["8", "9", "10", "11"]
@@ -19,7 +19,7 @@ NAMES = ["8", "9", "10", "11"]
 def cluster(*keep, **last):
     """Return three peers that take everything; the last one has these rules."""
     rules = [USUAL, USUAL, replace(USUAL, keep=keep, **last)]
-    return world_of(*[PeerSpec(f"n{index}", rules=each) for index, each in enumerate(rules)])
+    return long_world_of(*[PeerSpec(f"n{index}", rules=each) for index, each in enumerate(rules)])
 
 
 def publish(world, kind="models", names=NAMES):
