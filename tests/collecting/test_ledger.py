@@ -11,6 +11,7 @@ import pytest
 from ringgossip.collecting import ledger
 from ringgossip.collecting.source import connect
 from tests.helpers.artifacts import Origin
+from tests.helpers.release_cases import at_release
 from tests.helpers.stores import manifest_of
 
 pytestmark = pytest.mark.slow
@@ -64,7 +65,7 @@ class Games:
         return [record.sequence for record in self.records if record.root in roots]
 
 
-@pytest.mark.parametrize("deleted", [0, 3])
+@pytest.mark.parametrize("deleted", [3, *at_release(0)])
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_work_for_a_version_does_not_grow_with_the_database(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch, schema: str, deleted: int

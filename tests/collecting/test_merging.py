@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringgossip.collecting.games import Rules, Shape, index_rows, read_shape
 from ringgossip.collecting.merging import Merger, Progress
 from ringgossip.collecting.target import Source, Target
 from tests.helpers.processes import open_files
+from tests.helpers.release_cases import at_release
 from tests.helpers.selfplay import NEWEST, Selfplay, moves_of
 
 versions = count(1)
@@ -394,74 +395,80 @@ steps = st.one_of(
 
 
 @pytest.mark.slow
-@given(
-    schemas=st.lists(st.integers(1, NEWEST), min_size=NODES, max_size=NODES),
-    happens=st.integers(1, 25).flatmap(lambda size: st.lists(steps, min_size=size, max_size=size)),
-)
+@pytest.mark.parametrize("examples", [20, *at_release(50)])
 def test_random_history_collects_each_finished_game_once(
-    tmp_path_factory: pytest.TempPathFactory, schemas: list[int], happens: list[tuple[Any, ...]]
+    tmp_path_factory: pytest.TempPathFactory, examples: int
 ) -> None:
-    folder = tmp_path_factory.mktemp("games")
-    nodes = [Selfplay(folder / f"{number}.db", version) for number, version in enumerate(schemas)]
-    played: set[tuple[int, str]] = set()
+    @settings(max_examples=examples)
+    @given(
+        schemas=st.lists(st.integers(1, NEWEST), min_size=NODES, max_size=NODES),
+        happens=st.integers(1, 25).flatmap(lambda size: st.lists(steps, min_size=size, max_size=size)),
+    )
+    def check(schemas: list[int], happens: list[tuple[Any, ...]]) -> None:
+        folder = tmp_path_factory.mktemp("games")
+        nodes = [Selfplay(folder / f"{number}.db", version) for number, version in enumerate(schemas)]
+        played: set[tuple[int, str]] = set()
 
-    def sources() -> Iterator[Source]:
-        return (source(node, f"node-{number}") for number, node in enumerate(nodes))
+        def sources() -> Iterator[Source]:
+            return (source(node, f"node-{number}") for number, node in enumerate(nodes))
 
-    for what, *how in happens:
-        if what == "collect":
-            with pytest.MonkeyPatch.context() as patched:
-                crashing(patched, how[0])
-                try:
-                    collect(folder / "collected", *sources(), compare=True)
-                except Crash:
-                    pass
-            continue
-        node = nodes[how[0]]
-        if what in ("play", "begin"):
-            # A node never reuses an id.
-            if (how[0], f"g{how[1]}") not in played:
-                played.add((how[0], f"g{how[1]}"))
-                unfinished = {"game_status": "active", "total_moves": 0} if what == "begin" else {}
-                node.play(f"g{how[1]}", how[2], **unfinished)
-        elif what == "finish":
-            node.ask(
-                "UPDATE games SET game_status = 'completed', total_moves = 6 WHERE game_status = 'active'"
-            )
-        elif what == "abort":
-            node.ask(
-                "DELETE FROM game_moves WHERE game_id IN "
-                "(SELECT game_id FROM games WHERE game_status = 'active')"
-            )
-            node.ask("DELETE FROM games WHERE game_status = 'active'")
-        elif what == "mark":
-            node.ask("UPDATE games SET winner = ifnull(winner, 0) + 1 WHERE game_id = ?", f"g{how[1]}")
-        else:
-            node.ask("VACUUM")
-    collect(folder / "collected", *sources(), compare=True)
+        for what, *how in happens:
+            if what == "collect":
+                with pytest.MonkeyPatch.context() as patched:
+                    crashing(patched, how[0])
+                    try:
+                        collect(folder / "collected", *sources(), compare=True)
+                    except Crash:
+                        pass
+                continue
+            node = nodes[how[0]]
+            if what in ("play", "begin"):
+                # A node never reuses an id.
+                if (how[0], f"g{how[1]}") not in played:
+                    played.add((how[0], f"g{how[1]}"))
+                    unfinished = {"game_status": "active", "total_moves": 0} if what == "begin" else {}
+                    node.play(f"g{how[1]}", how[2], **unfinished)
+            elif what == "finish":
+                node.ask(
+                    "UPDATE games SET game_status = 'completed', total_moves = 6 WHERE game_status = 'active'"
+                )
+            elif what == "abort":
+                node.ask(
+                    "DELETE FROM game_moves WHERE game_id IN "
+                    "(SELECT game_id FROM games WHERE game_status = 'active')"
+                )
+                node.ask("DELETE FROM games WHERE game_status = 'active'")
+            elif what == "mark":
+                node.ask("UPDATE games SET winner = ifnull(winner, 0) + 1 WHERE game_id = ?", f"g{how[1]}")
+            else:
+                node.ask("VACUUM")
+        collect(folder / "collected", *sources(), compare=True)
 
-    expected = {}
-    for node in nodes:
-        for (move,) in node.ask(
-            "SELECT json_extract(move_json, '$.to') FROM game_moves JOIN games USING(game_id) "
-            "WHERE game_status = 'completed' AND move_number = 0"
+        expected = {}
+        for node in nodes:
+            for (move,) in node.ask(
+                "SELECT json_extract(move_json, '$.to') FROM game_moves JOIN games USING(game_id) "
+                "WHERE game_status = 'completed' AND move_number = 0"
+            ):
+                expected[move] = next(moves for moves in map(moves_of, range(13)) if moves[0]["to"] == move)
+        found = games(folder / "collected") if expected else {}
+        assert sorted(moves[0]["to"] for moves in found.values()) == sorted(expected)
+        assert all(expected[moves[0]["to"]] == moves for moves in found.values())
+        for game, origin in (
+            ask(folder / "collected", "SELECT game_id, origin FROM collected_games") if found else ()
         ):
-            expected[move] = next(moves for moves in map(moves_of, range(13)) if moves[0]["to"] == move)
-    found = games(folder / "collected") if expected else {}
-    assert sorted(moves[0]["to"] for moves in found.values()) == sorted(expected)
-    assert all(expected[moves[0]["to"]] == moves for moves in found.values())
-    for game, origin in (
-        ask(folder / "collected", "SELECT game_id, origin FROM collected_games") if found else ()
-    ):
-        # The collected row matches the origin's latest values.
-        [(theirs,)] = ask(folder / "collected", "SELECT winner FROM games WHERE game_id = ?", game)
-        seen = "SELECT source_id FROM collected_copies JOIN collected_origins USING(source) "
-        ids = ask(folder / "collected", f"{seen} WHERE game_id = ? AND origin = ?", game, origin)
-        said = [
-            nodes[int(origin[-1])].ask("SELECT winner FROM games WHERE game_id = ?", id_)[0] for (id_,) in ids
-        ]
-        assert (theirs,) in said
-    shutil.rmtree(folder)
+            # The collected row matches the origin's latest values.
+            [(theirs,)] = ask(folder / "collected", "SELECT winner FROM games WHERE game_id = ?", game)
+            seen = "SELECT source_id FROM collected_copies JOIN collected_origins USING(source) "
+            ids = ask(folder / "collected", f"{seen} WHERE game_id = ? AND origin = ?", game, origin)
+            said = [
+                nodes[int(origin[-1])].ask("SELECT winner FROM games WHERE game_id = ?", id_)[0]
+                for (id_,) in ids
+            ]
+            assert (theirs,) in said
+        shutil.rmtree(folder)
+
+    check()
 
 
 changes = st.one_of(
@@ -470,47 +477,52 @@ changes = st.one_of(
 )
 
 
-@given(happens=st.integers(1, 16).flatmap(lambda size: st.lists(changes, min_size=size, max_size=size)))
 @pytest.mark.slow
+@pytest.mark.parametrize("examples", [20, *at_release(50)])
 def test_changed_games_stay_unique_and_match_their_origin(
-    tmp_path_factory: pytest.TempPathFactory, happens: list[tuple[Any, ...]]
+    tmp_path_factory: pytest.TempPathFactory, examples: int
 ) -> None:
-    folder = tmp_path_factory.mktemp("games")
-    nodes = [Selfplay(folder / f"{number}.db") for number in range(NODES)]
+    @settings(max_examples=examples)
+    @given(happens=st.integers(1, 16).flatmap(lambda size: st.lists(changes, min_size=size, max_size=size)))
+    def check(happens: list[tuple[Any, ...]]) -> None:
+        folder = tmp_path_factory.mktemp("games")
+        nodes = [Selfplay(folder / f"{number}.db") for number in range(NODES)]
 
-    def sources() -> list[Source]:
-        return [source(node, f"node-{number}") for number, node in enumerate(nodes)]
+        def sources() -> list[Source]:
+            return [source(node, f"node-{number}") for number, node in enumerate(nodes)]
 
-    for what, *how in happens:
-        if what == "play":
-            nodes[how[0]].play(f"g{how[1]}", how[2])  # May replace an earlier game with this id.
-            continue
-        with pytest.MonkeyPatch.context() as patched:
-            crashing(patched, how[0])
-            try:
-                collect(folder / "collected", *sources(), compare=True)
-            except Crash:
-                pass
-    collect(folder / "collected", *sources(), compare=True)
-    if not any(what == "play" for what, *_ in happens):
-        return
-    found = games(folder / "collected")
-    contents = [moves[0]["to"] for moves in found.values()]
-    assert len(set(contents)) == len(contents)
-    said = "SELECT game_id, json_extract(move_json, '$.to') FROM game_moves WHERE move_number = 0"
-    theirs = {(f"node-{at}", id_): to for at, node in enumerate(nodes) for id_, to in node.ask(said)}
-    copies = ask(
-        folder / "collected",
-        "SELECT origin, source_id, game_id FROM collected_copies JOIN collected_origins USING(source)",
-    )
-    assert {(origin, id_) for origin, id_, _ in copies} == theirs.keys()
-    assert {game for *_, game in copies} == found.keys()
-    for game, origin in ask(folder / "collected", "SELECT game_id, origin FROM collected_games"):
-        of_origin = {theirs[who, id_] for who, id_, copied in copies if (who, copied) == (origin, game)}
-        assert found[game][0]["to"] in of_origin
-    [(counted,)] = ask(folder / "collected", "SELECT sum(games) FROM collected_origins")
-    assert counted == len(found)
-    shutil.rmtree(folder)
+        for what, *how in happens:
+            if what == "play":
+                nodes[how[0]].play(f"g{how[1]}", how[2])  # May replace an earlier game with this id.
+                continue
+            with pytest.MonkeyPatch.context() as patched:
+                crashing(patched, how[0])
+                try:
+                    collect(folder / "collected", *sources(), compare=True)
+                except Crash:
+                    pass
+        collect(folder / "collected", *sources(), compare=True)
+        if not any(what == "play" for what, *_ in happens):
+            return
+        found = games(folder / "collected")
+        contents = [moves[0]["to"] for moves in found.values()]
+        assert len(set(contents)) == len(contents)
+        said = "SELECT game_id, json_extract(move_json, '$.to') FROM game_moves WHERE move_number = 0"
+        theirs = {(f"node-{at}", id_): to for at, node in enumerate(nodes) for id_, to in node.ask(said)}
+        copies = ask(
+            folder / "collected",
+            "SELECT origin, source_id, game_id FROM collected_copies JOIN collected_origins USING(source)",
+        )
+        assert {(origin, id_) for origin, id_, _ in copies} == theirs.keys()
+        assert {game for *_, game in copies} == found.keys()
+        for game, origin in ask(folder / "collected", "SELECT game_id, origin FROM collected_games"):
+            of_origin = {theirs[who, id_] for who, id_, copied in copies if (who, copied) == (origin, game)}
+            assert found[game][0]["to"] in of_origin
+        [(counted,)] = ask(folder / "collected", "SELECT sum(games) FROM collected_origins")
+        assert counted == len(found)
+        shutil.rmtree(folder)
+
+    check()
 
 
 def test_other_tables_are_collected_from_their_root(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from ringgossip.content.catalog import Catalog, CatalogLimits
 from ringgossip.content.digest import Digest
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.simulation.disk import Disk, DiskTimes
+from tests.helpers.release_cases import seed_cases
 
 CLUSTER = "ringrift"
 NAMES = ("a", "b", "c/", "d", "e", "f")
@@ -73,7 +74,7 @@ def any_record(rng: random.Random, author: Any, sequence: int) -> Record:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seed_cases(8, in_gate=3))
 def test_archiving_and_restarts_change_no_answer(alice: Any, seed: int) -> None:
     rng, disk, authors = random.Random(seed), Disk(DiskTimes()), [alice, replace(alice, name="bob")]
     certificates, archived = list(authors), 0

@@ -15,6 +15,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.core import VerifyRecords
+from tests.helpers.release_cases import at_release
 
 CLUSTER = "ringrift"
 _PAIRS = ((1, 1), (1, 2), (1, 3), (2, 1), (3, 1), (3, 2))
@@ -107,25 +108,29 @@ def history(author: Callable[..., Any]) -> tuple[list[Any], list[ArtifactKey]]:
 
 
 @pytest.mark.slow
-@given(st.integers(0, 2**62), st.sampled_from([3, 6, 200_000]))
-@settings(max_examples=80, deadline=None)
+@pytest.mark.parametrize("examples", [30, *at_release(80)])
 def test_catalogs_converge_in_any_delivery_order(
-    history: tuple[list[Any], list[ArtifactKey]], seed: int, limit: int
+    history: tuple[list[Any], list[ArtifactKey]], examples: int
 ) -> None:
-    items, keys = history
-    limits = CatalogLimits(records_per_origin=limit)
-    expected = Member(limits)
-    for item in items:
-        expected.offer(item)
-    rng = random.Random(seed)
-    shuffled = items + [rng.choice(items) for _ in range(rng.randrange(10))]
-    rng.shuffle(shuffled)
-    other = Member(limits)
-    for item in shuffled:
-        other.offer(item)
-    # The record signed in another cluster waits forever for its certificate, in any order.
-    assert other.contents(keys) == expected.contents(keys)
-    assert other.door.waiting() == 1
+    @settings(max_examples=examples)
+    @given(st.integers(0, 2**62), st.sampled_from([3, 6, 200_000]))
+    def check(seed: int, limit: int) -> None:
+        items, keys = history
+        limits = CatalogLimits(records_per_origin=limit)
+        expected = Member(limits)
+        for item in items:
+            expected.offer(item)
+        rng = random.Random(seed)
+        shuffled = items + [rng.choice(items) for _ in range(rng.randrange(10))]
+        rng.shuffle(shuffled)
+        other = Member(limits)
+        for item in shuffled:
+            other.offer(item)
+        # The record signed in another cluster waits forever for its certificate, in any order.
+        assert other.contents(keys) == expected.contents(keys)
+        assert other.door.waiting() == 1
+
+    check()
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import pytest
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import Life, Record
+from tests.helpers.release_cases import seed_cases
 
 NAMES = ["best", "draft", *(f"step-{step}/rank-{rank}" for step in range(3) for rank in range(2))]
 
@@ -55,7 +56,7 @@ def catalog_of(authors, records: list[Record]) -> Catalog:
     return catalog
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seed_cases(60, in_gate=20))
 def test_records_beyond_rights_change_no_answer(author, seed: int) -> None:
     random = Random(seed)
     trainers = [author("a"), author("b")]

@@ -52,11 +52,12 @@ def test_empty_partner_has_the_form_that_0_6_ignores():
     assert partners["last/model"] == b"none\\last\\done/"
 
 
-@pytest.mark.parametrize("missing", [1, 2500, 4999])
-def test_save_of_thousands_of_files_waits_for_any_one(missing):
+@pytest.mark.slow
+def test_save_of_thousands_of_files_waits_for_any_one():
     files = save(1, *(f"part-{number}" for number in range(5000)))
     assert max(len(file.life.partners) for file in files) <= 400
-    assert having(*files[:missing], *files[missing + 1 :]).choose("part-0") is None
+    for missing in 1, 2500, 4999:
+        assert having(*files[:missing], *files[missing + 1 :]).choose("part-0") is None
     assert len(having(*files).save_of("part-0")) == 5000
 
 

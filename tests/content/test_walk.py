@@ -23,6 +23,7 @@ from ringgossip.content.digest import (
     answer,
 )
 from ringgossip.errors import PeerMisbehaved
+from tests.helpers.release_cases import at_release
 
 
 class Talk:
@@ -107,7 +108,7 @@ def test_differences_are_found_among_keys_with_a_long_common_prefix() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("differences", [1, 10, 100, 1000])
+@pytest.mark.parametrize("differences", [1, 100, *at_release(10, 1000)])
 def test_a_walk_stays_within_four_times_the_bound_and_six_round_trips(differences: int) -> None:
     rng = random.Random(differences)
     shared = random_entries(30_000, rng)

@@ -10,6 +10,7 @@ from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import PIECE, Carrier, Fluid, Pieces, Unlimited
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from tests.helpers.release_cases import seed_cases
 
 MB = 1_000_000.0
 
@@ -199,7 +200,7 @@ def test_max_min_rates_match_hand_calculation() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seed_cases(6, in_gate=1))
 def test_pieces_carrier_approximates_max_min_fairness(seed: int) -> None:
     generator = Random(seed)
     peers = 8

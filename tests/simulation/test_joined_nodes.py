@@ -8,12 +8,13 @@ import pytest
 from ringgossip.protocol.membership.member_states import MemberStates
 from ringgossip.protocol.peer import on_members
 from ringgossip.simulation import read_story, run_story
+from tests.helpers.release_cases import at_release
 
 STORY = Path(__file__).parent.parent.parent / "simulations" / "joined_nodes.yaml"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, *at_release(2)])
 def test_token_nodes_converge_without_protocol_errors_on_older_peers(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

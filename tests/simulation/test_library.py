@@ -85,7 +85,7 @@ def test_story_repeats_checks(checks: type, monkeypatch: pytest.MonkeyPatch, tmp
     assert len(looks) >= 12 and max(b - a for a, b in pairwise(looks)) <= 0.5
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_generated_plans_vary_in_length_and_shrink() -> None:
     lengths: list[int] = []
 

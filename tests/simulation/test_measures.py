@@ -21,6 +21,7 @@ from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.stories.story import MEASURES
 from ringgossip.simulation.stories.workload import Requests
 from ringgossip.simulation.world import World
+from tests.helpers.release_cases import at_release
 
 MB = 1_000_000
 NAME = "models/p-0/m.pth"
@@ -193,7 +194,7 @@ def run_of(folder: Path, text: str) -> Run:
 
 @pytest.mark.essential
 @pytest.mark.slow
-@pytest.mark.parametrize("peers", [10, 100])
+@pytest.mark.parametrize("peers", [10, *at_release(100)])
 def test_settle_time_ends_with_the_last_copy_at_any_size(tmp_path: Path, peers: int) -> None:
     found = run_of(tmp_path, STORY.format(peers=peers)).measures
     # Published 0.01 s before faults stop, and settle time counts from when they stop.

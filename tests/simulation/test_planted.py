@@ -35,6 +35,7 @@ from ringgossip.simulation.net.links import Links
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.stories.story import Story
+from tests.helpers.release_cases import at_release
 
 pytestmark = pytest.mark.slow
 
@@ -131,13 +132,6 @@ def story_of(tmp_path: Path, name: str) -> Story:
     path = tmp_path / f"{name}.yaml"
     path.write_text(STORIES[name])
     return read_story(path)
-
-
-@pytest.mark.parametrize("name", STORIES)
-def test_without_a_bug_nothing_is_found(tmp_path: Path, name: str) -> None:
-    story = story_of(tmp_path, name)
-    found = [(run.failure, run.crash) for seed in range(4) if not (run := run_story(story, seed)).passed]
-    assert found == []
 
 
 # --- the bugs -------------------------------------------------------------------------------------
@@ -407,3 +401,17 @@ def test_a_table_that_grows_is_found_long_before_the_end(
     [broken] = [each for each in run_story(story_of(tmp_path, "plain"), 0).promises if each.broken]
     match = re.search(r"is broken at ([0-9.]+) s", broken.detail)
     assert match is not None and float(match[1]) < 18
+
+
+def control_runs() -> list[object]:
+    """Return four seeds of each story. The gate runs the first, and any that shows a planted bug."""
+    planted = {(bug.story, bug.seed) for bug in BUGS}
+    runs = [(name, seed) for name in STORIES for seed in range(4)]
+    in_gate = [(name, seed) for name, seed in runs if seed == 0 or (name, seed) in planted]
+    return [*in_gate, *at_release(*(run for run in runs if run not in in_gate))]
+
+
+@pytest.mark.parametrize(("name", "seed"), control_runs())
+def test_without_a_bug_nothing_is_found(tmp_path: Path, name: str, seed: int) -> None:
+    run = run_story(story_of(tmp_path, name), seed)
+    assert run.passed, (run.failure, run.crash)

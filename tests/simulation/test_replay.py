@@ -12,7 +12,7 @@ import pytest
 
 from tests.helpers import replay
 
-# Other Python versions with the dependencies installed, as set up by `.ci/run`.
+# Other Python versions with the dependencies installed, as set up by `.ci/run release`.
 OTHERS = [path for path in os.environ.get("RINGGOSSIP_OTHER_PYTHONS", "").split(os.pathsep) if path]
 
 
@@ -34,7 +34,8 @@ def test_runs_match_pinned_hashes_under_another_hash_seed() -> None:
     assert told_by(sys.executable, 4711) == pinned, "meant so? then: python tests/helpers/replay.py --write"
 
 
-@pytest.mark.skipif(not OTHERS, reason="RINGGOSSIP_OTHER_PYTHONS names no other Python; .ci/run makes them")
+@pytest.mark.release
+@pytest.mark.skipif(not OTHERS, reason="RINGGOSSIP_OTHER_PYTHONS names no other Python")
 @pytest.mark.parametrize("python", OTHERS)
 def test_runs_are_the_same_on_other_pythons(python: str) -> None:
     assert told_by(python, 42) == json.loads(replay.PINNED.read_text())

@@ -122,7 +122,7 @@ def count(world: World) -> int:
 
 
 # Measured with the kernel's TCP between network namespaces; docs/internals/measurements.md has the method.
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("carrier", ["pieces", "fluid"])
 @pytest.mark.parametrize(
     ("rtt", "loss", "mbit", "megabytes", "streams", "measured"),

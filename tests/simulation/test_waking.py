@@ -7,12 +7,13 @@ import pytest
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.simulation import read_story, run_story
+from tests.helpers.release_cases import at_release
 
 STORIES = Path(__file__).parents[2] / "simulations"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["anything", "nat_heavy", "spot_termination", "storage_group"])
+@pytest.mark.parametrize("name", ["anything", "nat_heavy", *at_release("spot_termination", "storage_group")])
 def test_after_every_input_the_next_wakeup_is_the_earliest_of_all_machines(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,7 @@ from ringgossip.storage.incoming import spares
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.store import Store
 from tests.helpers.games import RandomWriter
+from tests.helpers.release_cases import at_release
 from tests.helpers.stores import read_all, record_of
 
 CHUNK = 64 * 1024
@@ -66,7 +67,7 @@ def receive_killed(folder: Path, record: Record, manifest: Manifest, data: bytes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", (1, 2, 4, 5))
+@pytest.mark.parametrize("seed", [1, 2, *at_release(4, 5)])
 def test_every_replica_is_what_its_writer_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -15,6 +15,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import ChunkChanged, Store
 from tests.helpers.checkpoints import folder_content, write
+from tests.helpers.release_cases import seed_cases
 from tests.helpers.stores import MIB, content, fill, manifest_of, publish, read_all, record_of
 
 CHUNK = 16384
@@ -408,7 +409,7 @@ def meddle(rng: random.Random, one: Receiver, opened: contextlib.ExitStack, late
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["net.bin", "ckpt/", "s.db"])
-@pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", "4"))))
+@pytest.mark.parametrize("seed", seed_cases(int(os.environ.get("RINGGOSSIP_SEEDS", "4")), in_gate=1))
 def test_every_visible_version_equals_what_was_published(tmp_path: Path, name: str, seed: int) -> None:
     rng, late = random.Random(seed), list[int]()
     shards = {f"shard-{number}": content(3 * CHUNK + number, number) for number in range(3)}

@@ -17,6 +17,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import World
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.release_cases import seed_cases
 
 LINE = 1e6  # the reader's limit, in bytes per second
 CHUNK = 65536
@@ -99,7 +100,7 @@ def test_sources_share_the_receive_limit_by_drain_urgency() -> None:
     assert taken.longest["stays"] <= (ratio + 2) * CHUNK / LINE + 0.3
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ephemeral_sources_files_arrive_first_in_proportion_to_weight() -> None:
     shares = []
     for seed in range(16):
@@ -123,7 +124,7 @@ def test_ephemeral_sources_files_arrive_first_in_proportion_to_weight() -> None:
     assert sum(shares) / len(shares) == pytest.approx(8 / 9 * drawn + 1 / 18, abs=0.05)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seed_cases(3, in_gate=1))
 def test_model_is_not_delayed_by_games_from_other_sources(seed: int) -> None:
     def seconds(games: bool) -> float:
         world = thin_reader(seed)

@@ -19,6 +19,7 @@ from ringgossip.simulation.faults.builtin import (
 )
 from ringgossip.simulation.faults.plans import between, draw_plan
 from ringgossip.simulation.net.network import Weather
+from tests.helpers.release_cases import seed_cases
 
 MB = 1_000_000
 
@@ -171,7 +172,7 @@ def test_the_same_seed_gives_the_same_run_and_another_seed_another() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seed_cases(12, in_gate=3))
 def test_random_faults_break_no_promise_and_all_converge_after_them(seed: int) -> None:
     carrier = ("unlimited", "pieces", "fluid")[seed % 3]
     world = World(5, seed=seed, wire="real", shuffle=seed % 2 == 1, carrier=carrier)

@@ -14,7 +14,8 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import read_story
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.running import Runner
-from tests.helpers.cores import KB, core, told, world_of
+from tests.helpers.cores import KB, core, long_world_of, told
+from tests.helpers.release_cases import at_release, seed_cases
 
 pytestmark = pytest.mark.slow
 RULES = RuleSettings(copies=2, repair_after_seconds=30, disk=DiskRules(floor_bytes=0))
@@ -32,7 +33,7 @@ def trainers(count, name="t", joined=False, **limit):
 
 
 def cluster(*others, player=RULES):
-    return world_of(PeerSpec("player", rules=player), *others)
+    return long_world_of(PeerSpec("player", rules=player), *others)
 
 
 def play(world, jobs, rest=100.0):
@@ -55,7 +56,7 @@ def downloads(world):
     return sum(len(told(world, node.index, ArtifactCompleted)) for node in world.nodes)
 
 
-@pytest.mark.parametrize("limit", [{"newest": 4}, {"bytes": 4 * JOB}, {"seconds": 5}])
+@pytest.mark.parametrize("limit", [{"newest": 4}, {"seconds": 5}, *at_release({"bytes": 4 * JOB})])
 def test_one_scan_leaves_even_shares_that_only_their_keepers_have_pledged(limit):
     world = cluster(*trainers(6, **limit))
     play(world, range(40))
@@ -179,9 +180,7 @@ def test_rule_frees_full_disks_whether_it_is_set_at_once_or_in_turn(pause):
     assert downloads(world) == before
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 30))]
-)
+@pytest.mark.parametrize("seed", seed_cases(30, in_gate=1))
 def test_random_limits_disks_and_restarts_lose_no_copy_and_come_to_rest(seed):
     rng = Random(seed)
 

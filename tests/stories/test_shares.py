@@ -18,6 +18,7 @@ from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.lifecycle_tasks import Users
 from ringgossip.simulation.stories.story import Publish, Story
 from ringgossip.simulation.stories.workload import Requests, schedule
+from tests.helpers.release_cases import seed_cases
 
 pytestmark = pytest.mark.slow
 
@@ -101,7 +102,7 @@ def arrivals(story: Story, seed: int) -> Arrivals:
     return found
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seed_cases(4, in_gate=1))
 def test_games_delay_model_chunks_by_at_most_one_chunk_time(seed: int) -> None:
     story = read_story(FOLDER / "critical_models.yaml")
     models = tuple(task for task in story.tasks if isinstance(task, Publish) and task.kind == "models")

@@ -8,6 +8,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from tests.helpers.cores import KB, core, drain, holders, told, world_of
+from tests.helpers.release_cases import seed_cases
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,7 @@ def lost(world: World, made: dict[str, float]) -> list[str]:
     return [name for name in made if not holders(world, "games", "vast-1", name) - {"vast-1"}]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seed_cases(3, in_gate=1))
 def test_without_notice_only_what_was_published_in_the_last_cycle_can_be_lost(seed: int) -> None:
     world = cluster(seed)
     made = publish_every(world, 2.0, until=world.now + 60.0)

@@ -1,6 +1,6 @@
 """Every story in `simulations/`, scaled down, keeps its promises and reaches its target events.
 
-The gate runs one seed of each, except the long `hard_day`. A release runs about 200 in total, on two
+The gate runs one seed of each, except the three longest. A release runs about 200 in total, on two
 processes, and one seed of each story twice to check determinism.
 """
 
@@ -20,7 +20,8 @@ pytestmark = pytest.mark.slow
 
 FOLDER = Path(__file__).parents[2] / "simulations"
 STORIES = sorted(FOLDER.glob("*.yaml"))
-SHORT_STORIES = [path for path in STORIES if path.stem not in ("hard_day", "outgrown_disks")]
+LONG_STORIES = ("hard_day", "month_of_spots", "outgrown_disks")
+SHORT_STORIES = [path for path in STORIES if path.stem not in LONG_STORIES]
 # The last seed is the first one that a sweep runs twice.
 SEEDS = (*range(-(-200 // len(STORIES)) - 1), next(filter(is_run_twice, count())))
 JOBS = 2
@@ -52,6 +53,7 @@ def test_several_seeds_pass_and_reach_the_target_events(path: Path, workers: Exe
     assert batch.twice == 1
 
 
+@pytest.mark.release
 def test_timeline_does_not_change_the_run() -> None:
     story = read_story(FOLDER / "anything.yaml")
     assert run_story(story, 3).hash == run_story(story, 3, timeline=True).hash != run_story(story, 4).hash

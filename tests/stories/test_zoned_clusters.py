@@ -49,6 +49,7 @@ def crossed(found: Run) -> float:
 # --- crossing once ------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_model_crosses_into_each_zone_once_and_survives_its_busiest_importer() -> None:
     story = read_story(THREE_ZONES)
     zoned = run_story(story, 1)

@@ -17,6 +17,7 @@ from ringgossip.protocol.policy.weights import (
 )
 from ringgossip.strategies import NEVER, PLANS, Plan
 from tests.helpers.candidates import peer
+from tests.helpers.release_cases import at_release
 
 WEIGHTS = {"light": 1.0, "double": 2.0, "heavy": 5.0}
 
@@ -69,7 +70,7 @@ class Unlucky(Random):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("others", "count"), [(1, 1), (10, 1), (40, 3)])
+@pytest.mark.parametrize(("others", "count"), [(1, 1), (10, 1), (12, 3), *at_release((40, 3))])
 def test_wait_is_bounded_with_worst_case_randomness(others: int, count: int) -> None:
     weights = {"light": 1.0, **{f"heavy-{index}": 120.0 for index in range(others)}}
     turns, rng = Turns[str](), Unlucky()

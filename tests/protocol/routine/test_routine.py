@@ -27,13 +27,14 @@ from tests.helpers.cores import (
     core,
     drain,
     holders,
+    long_world_of,
     publish_with,
     request,
     start,
     sync,
     told,
-    world_of,
 )
+from tests.helpers.release_cases import at_release
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +46,7 @@ KEY = ArtifactKey("games", "p1", "games.db")
 def fleet(*more: PeerSpec, joined: bool = False, **trainer) -> World:
     """Return a trainer and seven players, with the first version of each database in place."""
     players = [PeerSpec(f"p{index}", joined=joined) for index in PLAYERS]
-    world = world_of(PeerSpec("trainer", **{"role": "training", **trainer}), *players, *more)
+    world = long_world_of(PeerSpec("trainer", **{"role": "training", **trainer}), *players, *more)
     play(world, *PLAYERS, seconds=10.0)
     return world
 
@@ -141,7 +142,7 @@ def test_backups_do_not_wait_for_a_version_of_which_they_lack_most(world) -> Non
     assert copies(world, sequence + 1) == 3
 
 
-@pytest.mark.parametrize("joined", [False, True])
+@pytest.mark.parametrize("joined", [True, *at_release(False)])
 def test_busy_fleet_neither_gossips_nor_walks(received, joined) -> None:
     world = fleet(joined=joined)
     for _ in range(15):
@@ -196,7 +197,7 @@ def test_backups_follow_every_15_seconds_without_a_current_lasting_trainer(troub
 
 
 def test_backups_of_an_ephemeral_author_follow_at_once_without_a_trainer() -> None:
-    world = world_of(*(PeerSpec(f"p{index}", ephemeral=index == AUTHOR) for index in range(6)))
+    world = long_world_of(*(PeerSpec(f"p{index}", ephemeral=index == AUTHOR) for index in range(6)))
     play(world, AUTHOR, seconds=10.0)
     for sequence in range(2, 8):
         play(world, AUTHOR)

@@ -161,7 +161,7 @@ def test_peer_that_reaches_only_the_origin_downloads_from_it():
     assert spread(specs, 40_000_000)[1] < 4.0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_origin_uploads_two_copies_of_a_large_file():
     world, seconds = spread([PeerSpec(f"peer-{i}", up=20e6) for i in range(30)], 60_000_000)
     assert seconds is not None

@@ -8,7 +8,7 @@ import pytest
 from ringgossip.protocol.settings import RumorSettings
 from ringgossip.simulation.truth.epidemics import Sites, run, theory
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def means(runs: int, **setup: object) -> dict[str, float]:

@@ -18,6 +18,7 @@ def test_blocked_members_are_found_as_soon_as_published() -> None:
     assert rows["first detection"].measured < rows["full dissemination"].measured
 
 
+@pytest.mark.release
 def test_shorter_suspicion_timeout_is_out_of_tolerance() -> None:
     rows = verdicts("lifeguard-detection", "(4, 6) health on", 2, blocked=2, seconds=10.0, alpha=2)
     assert not rows["first detection"].within

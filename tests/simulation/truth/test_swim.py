@@ -18,6 +18,7 @@ def test_a_crash_is_found_within_the_periods_of_the_paper() -> None:
     assert in_step.theory is not None and 1.56 < in_step.theory < 1.58
 
 
+@pytest.mark.release
 def test_fourfold_probe_interval_is_out_of_tolerance() -> None:
     row = verdicts("swim-detection", "in step", 20, n=30, interval=4.0)["periods"]
     assert not row.within and row.measured > 3
@@ -41,7 +42,7 @@ def test_dissemination_follows_the_formula() -> None:
     assert [row.within for row in rows.values()] == [True] * 5
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_dissemination_without_retransmits_is_too_slow() -> None:
     rows = verdicts("swim-infection", "from 25", 2, told=0)
     assert not rows["know after 2"].within

@@ -16,6 +16,7 @@ def orders(site: Site) -> list:
     return [site.order(data, path=path, is_of_a_save=True) for path, data in SAVE.items()]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.usefixtures("staging")
 def test_new_folder_is_whole_or_absent_after_a_kill_at_any_step(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from ringgossip.storage.store import Store
 from tests.helpers import stores
 from tests.helpers.artifacts import manifest_of
 from tests.helpers.games import large_games
+from tests.helpers.release_cases import seed_cases
 
 BASE, OTHER, NEWER = (manifest_of(5, name) for name in ("base", "other", "newer"))
 
@@ -200,7 +201,7 @@ def test_a_manifest_with_the_same_page_twice_can_be_dropped(tmp_path) -> None:
         assert not store._index.ask(partial(manifests.has, root=zeros.root))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seed_cases(4, in_gate=2))
 def test_delta_chains_restore_every_version_under_random_drops(tmp_path, monkeypatch, seed) -> None:
     monkeypatch.setattr(manifests, "SPARSE_FROM", 3000)
     rng = random.Random(seed)

@@ -12,6 +12,7 @@ from ringgossip.storage.snapshots.counting import GameCounter
 from ringgossip.storage.snapshots.roster import read_runs
 from ringgossip.storage.snapshots.row_counts import RowCounter
 from tests.helpers.database_image import image_of
+from tests.helpers.release_cases import seed_cases
 
 PAGE = 512  # Small pages give the b-tree three levels.
 TABLE = "CREATE TABLE games(id INTEGER PRIMARY KEY, game_status, board_type, num_players, body)"
@@ -81,7 +82,7 @@ def test_renamed_column_voids_the_counts(database):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seed_cases(3, in_gate=1))
 def test_counts_follow_random_edits(database, seed):
     rng, games = random.Random(seed), Games(database)
     for _ in range(60):

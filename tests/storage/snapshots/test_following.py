@@ -29,10 +29,12 @@ from ringgossip.storage.files.private_folders import PrivateFolder, stated
 from ringgossip.storage.snapshots import changes, following, locks, methods, process, source, tracking
 from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import FullPass, PassVoided
+from tests.helpers.release_cases import seed_cases
 
 pytestmark = pytest.mark.linux
 
 CHUNK, ROWS = 8192, 400
+SEEDS = int(os.environ.get("RINGGOSSIP_SEEDS", "6"))
 CLOSE, DIE = "close", "die"
 READ_ONLY = "read-only"  # a worker
 READ, TRUNCATE = "SELECT count(*) FROM games", "PRAGMA wal_checkpoint(TRUNCATE)"
@@ -546,7 +548,7 @@ def test_copy_of_a_large_database_waits_out_coarse_file_times(live, monkeypatch,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", "6"))))
+@pytest.mark.parametrize("seed", range(SEEDS))
 def test_random_writers_give_only_committed_states(live, seed):
     rng = random.Random(seed)
     live.hold = seed % 6 >= 4
@@ -587,7 +589,7 @@ def test_random_writers_give_only_committed_states(live, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", "6"))))
+@pytest.mark.parametrize("seed", seed_cases(SEEDS, in_gate=3))
 def test_version_at_rest_is_what_a_fresh_connection_reads(live, seed):
     rng = random.Random(seed)
     attention = (0.3, 0.8, 1.0)[seed % 3]

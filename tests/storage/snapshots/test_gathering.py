@@ -16,6 +16,7 @@ from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.source import copy_database
+from tests.helpers.release_cases import at_release
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -25,14 +26,19 @@ ROWS = 3000
 
 
 @pytest.fixture
-def source(tmp_path: Path) -> Path:
+def rows() -> int:
+    return ROWS
+
+
+@pytest.fixture
+def source(tmp_path: Path, rows: int) -> Path:
     path = tmp_path / "live" / "games.db"
     path.parent.mkdir()
     with closing(sqlite3.connect(path, isolation_level=None)) as made:
         made.execute("PRAGMA journal_mode=WAL")
         made.execute("CREATE TABLE games (id INTEGER PRIMARY KEY, balance INTEGER, body BLOB)")
         made.execute("BEGIN")
-        made.executemany("INSERT INTO games VALUES (?, 0, zeroblob(3000))", ((row,) for row in range(ROWS)))
+        made.executemany("INSERT INTO games VALUES (?, 0, zeroblob(3000))", ((row,) for row in range(rows)))
         made.execute("COMMIT")
     return path
 
@@ -68,10 +74,12 @@ def assert_one_state(whole: Path, taken: SnapshotTaken) -> None:
     assert (total, count) == (0, taken.games_total)
 
 
-def write(source: Path, seed: int, stopped: threading.Event, failures: list[BaseException]) -> None:
+def write(
+    source: Path, rows: int, seed: int, stopped: threading.Event, failures: list[BaseException]
+) -> None:
     """Commit all over the file, grow and shrink it, and checkpoint in every mode."""
     rng = random.Random(seed)
-    row = ROWS * seed
+    row = 10**9 * seed  # The writers never insert the same id.
     try:
         with closing(sqlite3.connect(source, isolation_level=None, timeout=30)) as writer:
             for pragma in ("synchronous=OFF", "cache_size=5", "wal_autocheckpoint=50"):
@@ -81,12 +89,12 @@ def write(source: Path, seed: int, stopped: threading.Event, failures: list[Base
                 for amount in (1, -1) * 10:
                     writer.execute(
                         "UPDATE games SET balance = balance + ?, body = randomblob(3000) WHERE id = ?",
-                        (amount, rng.randrange(ROWS)),
+                        (amount, rng.randrange(rows)),
                     )
                 row += 1
                 writer.execute("INSERT INTO games VALUES (?, 0, randomblob(3000))", (row,))
                 if rng.random() < 0.1:
-                    writer.execute("DELETE FROM games WHERE id > ? AND id % 3 = 0", (ROWS,))
+                    writer.execute("DELETE FROM games WHERE id > ? AND id % 3 = 0", (rows,))
                 writer.execute("COMMIT")
                 if rng.random() < 0.3:
                     how = rng.choice(["PASSIVE", "FULL", "RESTART", "TRUNCATE"])
@@ -97,12 +105,15 @@ def write(source: Path, seed: int, stopped: threading.Event, failures: list[Base
         failures.append(failure)
 
 
+@pytest.mark.parametrize("rows", [600, *at_release(ROWS)])
 def test_snapshot_is_consistent_under_writers_checkpoints_and_vacuums(
-    helper: SnapshotHelper, source: Path, tmp_path: Path
+    helper: SnapshotHelper, source: Path, tmp_path: Path, rows: int
 ) -> None:
     stopped = threading.Event()
     failures: list[BaseException] = []
-    writers = [threading.Thread(target=write, args=(source, seed, stopped, failures)) for seed in (1, 2)]
+    writers = [
+        threading.Thread(target=write, args=(source, rows, seed, stopped, failures)) for seed in (1, 2)
+    ]
     base = tmp_path / "base"
     under = take(helper, source, base)
     for writer in writers:
@@ -110,7 +121,7 @@ def test_snapshot_is_consistent_under_writers_checkpoints_and_vacuums(
     try:
         taken = [take(helper, source, tmp_path / f"copy{n}", under.hashes) for n in range(25)]
         # On a busy machine the writers may hardly have run.
-        while len({one.hashes for one in taken}) <= 10 and len(taken) < 100:
+        while len({one.hashes for one in taken}) <= 10 and len(taken) < 100 * ROWS // rows:
             taken.append(take(helper, source, tmp_path / f"copy{len(taken)}", under.hashes))
     finally:
         stopped.set()

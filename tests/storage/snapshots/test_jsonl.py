@@ -18,6 +18,7 @@ from ringgossip.storage.layout import Space
 from ringgossip.storage.published.originals import Original
 from ringgossip.storage.snapshots import jsonl
 from ringgossip.storage.store import Store
+from tests.helpers.release_cases import seed_cases
 from tests.helpers.stores import publish, read_all
 
 pytestmark = pytest.mark.usefixtures("both_formats")
@@ -133,7 +134,7 @@ def test_append_costs_the_appended_bytes(author: Author, monkeypatch, deltas: bo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seed_cases(6, in_gate=3))
 def test_any_history_gives_exact_snapshots_and_keeps_what_a_version_drops(author: Author, seed: int) -> None:
     rng = random.Random(seed)
     if seed % 2:

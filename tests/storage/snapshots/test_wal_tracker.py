@@ -9,6 +9,7 @@ import pytest
 
 from ringgossip.storage.snapshots.tracking import WalTracker
 from tests.helpers.database_image import image_of
+from tests.helpers.release_cases import at_release
 
 
 class Writer:
@@ -122,6 +123,7 @@ def follow(path: Path, seed: int) -> int:
 
 
 @pytest.mark.slow
-def test_no_changed_page_is_missed_and_many_are_known(tmp_path: Path) -> None:
-    known = [follow(tmp_path / f"{seed}.db", seed) for seed in range(16)]
-    assert sum(known) > 16 * 120 / 4
+@pytest.mark.parametrize("seeds", [6, *at_release(16)])
+def test_no_changed_page_is_missed_and_many_are_known(tmp_path: Path, seeds: int) -> None:
+    known = [follow(tmp_path / f"{seed}.db", seed) for seed in range(seeds)]
+    assert sum(known) > seeds * 120 / 4

@@ -7,19 +7,19 @@ import pytest
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.store import Store
+from tests.helpers.release_cases import at_release
 from tests.helpers.stores import manifest_of, record_of
-
-FILES = 20_000
 
 
 @pytest.mark.slow
-def test_a_restart_with_20_000_unchanged_files_hashes_none_of_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize("files", [1000, *at_release(20_000)])
+def test_restart_hashes_no_unchanged_file(tmp_path: Path, files: int) -> None:
     folder = tmp_path / "shared"
     folder.mkdir()
     with Store.open(tmp_path / "data") as store:
         number = store.restored.store
         rows = []
-        for place in range(FILES):
+        for place in range(files):
             path = folder / f"{place}.bin"
             path.touch()
             # The indexed content differs from the file's, so hashing the file would change the root.
@@ -37,8 +37,8 @@ def test_a_restart_with_20_000_unchanged_files_hashes_none_of_them(tmp_path: Pat
 
         store._index.ask(write)
     with Store.open(tmp_path / "data") as store:
-        assert len(store.restored.holdings) == FILES
-        for manifest, row, _ in rows[::20]:
+        assert len(store.restored.holdings) == files
+        for manifest, row, _ in rows[:: files // 1000]:
             prepared = store.prepare("models", Path(row.path), row.record.name)
             assert not prepared.read and prepared.root == manifest.root
             store.discard(prepared)
