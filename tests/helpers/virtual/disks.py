@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from ringgossip._base import disks
+from ringgossip._base import clock, disks
 from ringgossip.config.settings import DiskRules
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.storage.files import openers
@@ -75,6 +75,7 @@ class SmallDisks(disks.Disks):
         self._top = top
         self._volumes = volumes
         self._ballast: dict[Path, int] = {}  # bytes of the user's other files
+        self._last_counts: dict[Path, tuple[float, int]] = {}  # time and bytes
 
     def threshold(self, size: int) -> int:
         return max(size // _SCALE, min(size, 2 * TINY_BYTES))  # No real file is both tiny and large.
@@ -83,7 +84,7 @@ class SmallDisks(disks.Disks):
         disk = self._top / Path(path).relative_to(self._top).parts[0]
         if disk in self._volumes:
             return disks.Usage(total=_POOL, used=_POOL // 2, free=_POOL // 2)
-        used = min(_CAPACITY, self._used(disk) + self._ballast.get(disk, 0))
+        used = min(_CAPACITY, self._recently_used(disk) + self._ballast.get(disk, 0))
         return disks.Usage(total=_CAPACITY, used=used, free=_CAPACITY - used)
 
     def fill(self, disk: Path, free: int) -> None:
@@ -94,6 +95,15 @@ class SmallDisks(disks.Disks):
     def clear(self, disk: Path) -> None:
         """Undo `fill`."""
         self._ballast.pop(disk, None)
+
+    def _recently_used(self, disk: Path) -> int:
+        """Like `_used`, but count a nearly empty disk only once in each instant of virtual time."""
+        counted_at, used = self._last_counts.get(disk, (None, 0))
+        is_nearly_empty = disk not in self._ballast and used < _CAPACITY // 4
+        if counted_at != clock.monotonic() or not is_nearly_empty:
+            used = self._used(disk)
+            self._last_counts[disk] = clock.monotonic(), used
+        return used
 
     def _used(self, disk: Path) -> int:
         """Count the folders that hold artifacts. The index and the ledgers do not shrink with the scale."""

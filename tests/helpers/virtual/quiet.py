@@ -28,7 +28,7 @@ async def until_quiet(at_most: float = 20) -> None:
             if events != (events := sum(machine.events for machine in machines)):
                 last_event_at = trio.current_time()
             is_silent = events > before and trio.current_time() - last_event_at >= SILENCE
-            if is_silent and not any(map(_has_work, machines)):
+            if is_silent and not any(map(_has_work, machines)) and not any(map(_reports_work, machines)):
                 return
 
 
@@ -46,9 +46,15 @@ def _has_work(machine: Machine) -> bool:
         return True
     if "bucket" in machine.settings:
         return True  # Uploads and listings emit no events.
-    if any(kept["artifact"].startswith("games/") for kept in machine.peer.status()["kept"]["versions"]):
+    return _has_undecided_files(machine) or bool(machine.peer.missing)
+
+
+def _reports_work(machine: Machine) -> bool:
+    """Return whether `status` shows work. It costs far more than the checks of `_has_work`."""
+    status = machine.peer.status()
+    if any(kept["artifact"].startswith("games/") for kept in status["kept"]["versions"]):
         return True  # A peer checks only every ten seconds whether a predecessor may go.
-    return _has_undecided_files(machine) or is_busy(machine)
+    return any(problem["severity"] != "note" for problem in status["problems"])
 
 
 def _has_undecided_files(machine: Machine) -> bool:

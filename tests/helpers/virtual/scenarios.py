@@ -26,7 +26,9 @@ def on(**nodes: dict) -> Callable[[Callable[..., Awaitable[None]]], Callable[[Pa
         async def play(machines: list[Machine]) -> None:
             async with trio.open_nursery() as peers:
                 for one in machines:
-                    one.inbox, one.settings["seeds"] = one.work, [str(its.ports.address) for its in machines]
+                    one.inbox = one.work
+                    seeds = [other for other in machines if other is not one] or [one]
+                    one.settings["seeds"] = [str(seed.ports.address) for seed in seeds]
                     await peers.start(one.run)
                 await story(lambda machine: peers.start(machine.run), *machines)
                 for one in machines:

@@ -8,57 +8,86 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random
-from threading import Condition
+from threading import Condition, get_ident
 from unittest.mock import patch
 
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
 from trio.to_thread import run_sync
 
 from ringgossip._base import clock
+from ringgossip.net.thread_pools import Mailbox
 
 _MIN_JUMP = 0.1  # Timers that are this close fire together, which saves turns of the event loop.
 _KERNEL_TICK = 0.012
 _BUCKET = "bucket"  # This pool's jobs wait for the event loop, so they need a thread.
 _SYNCING = ("index", "books", "finish", "update", "tiny")
+_POLLING = ("look", "chores")  # These pools have most jobs, so they get a task only for a delayed one.
 _THREAD_POLL = 0.1  # real seconds after which a waiting thread reads the clock again
 
 
-class _VirtualClock(clock.Clock):
+class _VirtualClock(clock.Clock, trio.abc.Clock, trio.abc.Instrument):
+    """The clock of both trio and the peers. Unlike trio's `MockClock`, it stands while a thread works."""
+
     def __init__(self, offset: float) -> None:
-        self.trio = MockClock()
+        self._now = 0.0
         self._start = int(time.time()) + offset  # Records round some times to whole seconds.
+        self._has_polled = False  # the sockets, since the last step of a task
 
     def monotonic(self) -> float:
-        return self.trio.current_time()
+        return self._now
+
+    current_time = monotonic
 
     def wall_time(self) -> float:
-        return self._start + self.trio.current_time()
+        return self._start + self._now
 
     def wait(self, condition: Condition, seconds: float) -> None:
         condition.wait(min(seconds, _THREAD_POLL))
 
-    async def advance(self) -> None:
-        threads = trio.to_thread.current_default_thread_limiter()
-        while True:
-            await wait_all_tasks_blocked()
-            idle = trio.lowlevel.current_statistics().seconds_to_next_deadline
-            if threads.borrowed_tokens or idle == math.inf:  # Without a deadline, a process is awaited.
-                time.sleep(0.002)
-            else:
-                self.trio.jump(max(_MIN_JUMP, idle))
+    def start_clock(self) -> None:
+        self._threads = trio.to_thread.current_default_thread_limiter()
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self._has_polled = False
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        """Return the real seconds to wait for I/O, now that no task can run. Jump if a poll found none."""
+        if deadline <= self._now:
+            return 0
+        if self._threads.borrowed_tokens or deadline == math.inf:  # Without a deadline, a process is awaited.
+            return math.inf
+        if self._has_polled:
+            self._now = max(self._now + _MIN_JUMP, deadline)
+        self._has_polled = True
+        return 0
 
 
 def run(main: Callable[[], Awaitable[None]], offset: float) -> None:
     """Like `trio.run`, in virtual time from 0. The wall clock starts `offset` seconds after the real one."""
     virtual = _VirtualClock(offset)
+    with clock.use(virtual), _direct_results(), _without_syncs():
+        trio.run(main, clock=virtual, instruments=[virtual])
 
-    async def with_clock() -> None:
-        trio.lowlevel.spawn_system_task(virtual.advance)
-        await main()
 
-    with clock.use(virtual):
-        trio.run(with_clock, clock=virtual.trio)
+def _direct_results() -> AbstractContextManager[object]:
+    """Let a job that ran in the event loop report its result without trio's wakeup socket."""
+    loop_thread = get_ident()
+    wake_from_thread = Mailbox._wake
+
+    def wake(mailbox: Mailbox) -> None:
+        if get_ident() == loop_thread:
+            mailbox._ringing = True
+            mailbox._ring()
+        else:
+            wake_from_thread(mailbox)
+
+    return patch.object(Mailbox, "_wake", wake)
+
+
+def _without_syncs() -> AbstractContextManager[object]:
+    """Skip fsync, since no machine loses power here. A closed descriptor still raises."""
+    syncs = [name for name in ("fsync", "fdatasync") if hasattr(os, name)]
+    return patch.multiple(os, **dict.fromkeys(syncs, os.fstat))
 
 
 def without_threads() -> AbstractContextManager[object]:
@@ -104,17 +133,25 @@ class Jobs:
             if pool != _BUCKET:
                 job()
             return
-        if pool not in self._queues:
-            self._queues[pool] = deque()
-            trio.lowlevel.spawn_system_task(self._work, pool)
-        self._queues[pool].append(job)
+        if pool in self._queues:
+            self._queues[pool].append(job)
+            return
+        delay = self._draw_delay(pool)
+        if pool.startswith(_POLLING) and not delay and not self._is_frozen:
+            job()
+        else:
+            self._queues[pool] = deque([job])
+            trio.lowlevel.spawn_system_task(self._work, pool, delay)
 
-    async def _work(self, pool: str) -> None:
+    def _draw_delay(self, pool: str) -> float:
+        delay = self._random.choice((0, 0, 0, 0, 0, 0, self.extra_delay, _MIN_JUMP))
+        if pool.startswith(_SYNCING):
+            delay += self.sync_delay
+        return delay
+
+    async def _work(self, pool: str, delay: float) -> None:
         queue = self._queues[pool]
         while queue:
-            delay = self._random.choice((0, 0, 0, 0, 0, 0, self.extra_delay, _MIN_JUMP))
-            if pool.startswith(_SYNCING):
-                delay += self.sync_delay
             if delay:
                 await trio.sleep(delay)
             if self._closed or self._is_frozen:
@@ -124,6 +161,8 @@ class Jobs:
                     await run_sync(queue.popleft())
             else:
                 queue.popleft()()
+            if queue:
+                delay = self._draw_delay(pool)
         del self._queues[pool]
 
     async def freeze(self) -> None:
