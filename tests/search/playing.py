@@ -56,8 +56,10 @@ def _counting_early_finishes(history: History) -> AbstractContextManager[object]
 class Play(logging.Handler):
     """One run of a story. An exception that a peer logs is a finding too."""
 
-    def __init__(self, story: Data, seed: int = 0) -> None:
+    def __init__(self, story: Data, seed: int = 0, *, sought: str = "") -> None:
+        """Once the fault `sought` has been found, the run does not wait for the peers to recover."""
         super().__init__()
+        self._sought = sought
         self.story, self.history = story, History()
         self.lines: list[str] = []  # what was logged
         self._seed, self._random = seed, Random(seed)
@@ -173,11 +175,15 @@ class Play(logging.Handler):
                 self._findings += self._oracle.read(machine)
                 self._findings += self._checkpoints.check(machine)
 
+    def _has_found_sought(self) -> bool:
+        return any(finding.fault == self._sought and not finding.is_guess for finding in self._findings)
+
     async def _await_rest(self) -> None:
         end, polls = trio.current_time() + _DEADLINE, 0
         silent_since: dict[Finding, float] = {}
-        await trio.sleep(_QUIET)
-        while True:
+        if not self._has_found_sought():
+            await trio.sleep(_QUIET)
+        while not self._has_found_sought():
             wrong, now = list(self._oracle.judge()), trio.current_time()
             is_silent = not any(map(is_busy, self._oracle.living))
             overdue = [

@@ -111,8 +111,9 @@ def test_delivery_that_silently_stops_is_found(monkeypatch: pytest.MonkeyPatch) 
     assert [finding[:3] for finding in findings] == [("not delivered", "b", "best.pth")]
 
 
-def faults_of(name: str) -> set[str]:
-    return {finding.fault for finding in play(stored(name), 0)[0] if not finding.is_guess}
+def assert_found(fault: str, story: str) -> None:
+    findings = Play(stored(story), sought=fault).run()
+    assert fault in {finding.fault for finding in findings if not finding.is_guess}
 
 
 def test_delivery_that_fails_with_a_warning_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,18 +122,18 @@ def test_delivery_that_fails_with_a_warning_is_found(monkeypatch: pytest.MonkeyP
         raise OSError(errno.EINVAL, "Invalid argument")
 
     monkeypatch.setattr(Delivery, "run", fail)
-    assert "not delivered" in faults_of("player_stops_after_its_last_game")
+    assert_found("not delivered", "player_stops_after_its_last_game")
 
 
 def test_history_that_is_switched_off_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RetentionRules, "_allows_undo", lambda *_: False)
     monkeypatch.setattr(RetentionRules, "_allows_history", lambda *_: False)
-    assert "not in the history" in faults_of("checkpoints_rotate")
+    assert_found("not in the history", "checkpoints_rotate")
 
 
 def test_half_a_line_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(JsonlSource, "_end", GrowingSource._end)
-    assert "unfinished file" in faults_of("player_dies_in_the_middle_of_a_line")
+    assert_found("unfinished file", "player_dies_in_the_middle_of_a_line")
 
 
 def test_update_in_place_that_skips_a_chunk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -142,39 +143,39 @@ def test_update_in_place_that_skips_a_chunk_is_found(monkeypatch: pytest.MonkeyP
         apply(fd, record, source, chunks ^ (1 << chunks.bit_length() - 1), *rest)
 
     monkeypatch.setattr(in_place, "_apply", skip_last_chunk)
-    assert "unfinished file" in faults_of("large_database_is_followed")
+    assert_found("unfinished file", "large_database_is_followed")
 
 
 def test_spare_that_stays_on_a_short_disk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Space, "stays_plenty", lambda *_: True)
-    assert "short disk keeps a spare" in faults_of("disk_with_a_spare_runs_short")
+    assert_found("short disk keeps a spare", "disk_with_a_spare_runs_short")
 
 
 def test_clean_up_that_new_games_hide_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hidden_deletions, "has_deleted_games_of", lambda *_: True)
-    assert "deleted games dropped" in faults_of("window_of_games_rolls")
+    assert_found("deleted games dropped", "window_of_games_rolls")
 
 
 def test_author_that_drops_unsent_games_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hidden_deletions.HiddenDeletions, "_keep_unsent", lambda *_: [])
-    assert "unsent games dropped" in faults_of("window_turns_without_the_trainer")
+    assert_found("unsent games dropped", "window_turns_without_the_trainer")
 
 
 def test_extract_that_lacks_rows_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extracting, "_verify", lambda *_: None)
     monkeypatch.setattr(extracting, "_copy", lambda *_: None)
-    assert "lost after extraction" in faults_of("games_are_deleted_on_a_tight_disk")
+    assert_found("lost after extraction", "games_are_deleted_on_a_tight_disk")
 
 
 def test_stop_that_covers_only_its_own_data_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Drain, "_is_exempt", lambda drain, record: not drain._is_own(record))
-    assert "lost after stop" in faults_of("last_holder_stops")
+    assert_found("lost after stop", "last_holder_stops")
 
 
 def test_absence_that_is_counted_too_long_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = GoneNodes.nodes
     monkeypatch.setattr(GoneNodes, "nodes", lambda gone: [replace(node, seconds=1e6) for node in nodes(gone)])
-    assert "retired too early" in faults_of("gone_players_are_retired")
+    assert_found("retired too early", "gone_players_are_retired")
 
 
 def test_last_checkpoint_that_vanishes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
