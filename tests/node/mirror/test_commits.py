@@ -58,6 +58,7 @@ async def test_commit_outlasts_its_files_and_a_crash(start, a, b):
     assert shown(b) == committed
 
 
+@pytest.mark.slow
 @pair
 async def test_deletion_waits_for_a_copy_of_its_commit_and_can_be_undone(start, a, b):
     await commit(a, "first.pt")
@@ -138,6 +139,7 @@ async def test_drain_fails_for_all_but_a_grown_tail(start, a, b):
     assert (await a.peer.drain(5)).unpublished == (str(a.work / "models/w"),)
 
 
+@pytest.mark.slow
 @on(a=TRAINER | SLOW, b=PLAYER)
 async def test_slow_link_gets_whole_commits_from_two_copies(start, a, b):
     states, arrived = [{}], set()
@@ -211,6 +213,7 @@ async def test_commit_that_had_no_room_and_was_overwritten_holds_up_no_later_one
     assert shown(b) == shown(a)
 
 
+@pytest.mark.slow
 @on(a=TRAINER | SLOW, b=PLAYER)
 async def test_commits_of_a_subfolder_do_not_starve_those_of_its_parent(start, a, b):
     for _ in range(15):
@@ -304,6 +307,7 @@ async def test_file_counts_up_to_its_length_at_the_commit(start, a, b):
         assert shown(b, "files") == {"log": text}
 
 
+@pytest.mark.slow
 @on(a={"share": [MODELS | {"mirror": True}]}, b=PLAYER)
 async def test_mirror_can_switch_to_commits_and_back(start, a, b):
     async def restart(commits):
@@ -337,6 +341,7 @@ async def test_step_of_two_machines_waits_for_both_commits(start, a, b, c):
     assert shown(a) == shown(b) == shown(c) and shown(c).keys() == {"s2/rank0", "s2/rank1"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_name", [True, False])
 def test_lost_data_folder_makes_no_committed_file_new(tmp_path, keeps_name):
     @on(a=TRAINER, b=PLAYER, rival=TRAINER, heir=TRAINER)

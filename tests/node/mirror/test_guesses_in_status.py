@@ -55,6 +55,7 @@ async def test_model_beside_a_cut_file_of_another_job_is_released(start, a, b):
     assert shown(b).keys() == {"hex.pth"} and reasons().keys() == {"square.pth"}
 
 
+@pytest.mark.slow
 @on(a=MIRROR, b=MIRROR, c=PLAYER)
 async def test_folder_that_awaits_a_rank_is_released_for_later_versions_too(start, a, b, c):
     await save(a, "models/square8/2p.pth")
@@ -68,6 +69,7 @@ async def test_folder_that_awaits_a_rank_is_released_for_later_versions_too(star
     assert shown(c) == shown(a) and "delivery_incomplete" not in problems(a)
 
 
+@pytest.mark.slow
 @on(a=MIRROR, b=MIRROR, c=PLAYER)
 async def test_symlink_to_a_step_of_two_machines_travels_as_a_link(start, a, b, c):
     for step in "step-1", "step-2":

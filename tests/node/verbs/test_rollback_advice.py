@@ -28,6 +28,7 @@ async def refusal(machine, name, to):
     return str(raised.value)
 
 
+@pytest.mark.slow
 @pair
 async def test_advice_of_a_rollback_undoes_the_later_saves(start, a, b):
     await commit(a, "best/model", "best/my config", "best/vocabulary")
@@ -55,6 +56,7 @@ async def test_later_partner_in_another_folder_is_named(start, a, b):
     assert warning.startswith("critic/model stays")
 
 
+@pytest.mark.slow
 @on(a=TRAINER, b=PLAYER, heir=TRAINER)
 async def test_versions_of_two_trainers_have_the_latest_first(start, a, b, heir):
     for trainer in (a, a, a, heir, heir):
@@ -62,6 +64,7 @@ async def test_versions_of_two_trainers_have_the_latest_first(start, a, b, heir)
     assert [version.sequence for version in await heir.peer.versions("models", "best")] == [5, 4, 3, 2, 1]
 
 
+@pytest.mark.slow
 @on(a=TRAINER, b=PLAYER, heir=TRAINER, new={"role": "coordinator"})
 async def test_new_node_can_roll_back_to_each_listed_version(start, a, b, heir, new):
     await new.stop()
@@ -96,6 +99,7 @@ async def test_unknown_name_of_files_is_a_usage_error(start, a):
         await a.peer.rollback("files", "train.log", 1)
 
 
+@pytest.mark.slow
 @pair
 async def test_refusal_counts_the_history_as_available(start, a, b):
     for _ in range(4):
