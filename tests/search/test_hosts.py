@@ -4,15 +4,14 @@ import pytest
 
 from ringgossip.node.delivery.prefixes import Prefixes
 from ringgossip.node.sharing.old_names import OldNames
+from tests.helpers.release_cases import at_release
 from tests.search.hosts import draw_hosts
 from tests.search.playing import Play
 
 pytestmark = pytest.mark.linux
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(4, 60))]
-)
+@pytest.mark.parametrize("seed", [2, *at_release(0, 1, *range(3, 60))])
 def test_random_story(seed):
     assert Play(draw_hosts(seed), seed).run() == []
 

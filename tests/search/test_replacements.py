@@ -9,7 +9,7 @@ from tests.search.playing import Play
 from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements
 
 pytestmark = pytest.mark.linux
-GATE = {draw_replacements: (0, 1), draw_keepers: (2,), draw_busy_disk: (0,)}
+GATE = {draw_replacements: (1,), draw_keepers: (2,), draw_busy_disk: (0,)}
 RELEASE = {draw_replacements: range(24), draw_keepers: range(8), draw_busy_disk: range(4)}
 
 

@@ -9,6 +9,7 @@ import trio
 
 from ringgossip.bucket import restore
 from ringgossip.errors import TimedOut
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.files import content, labels, labels_in
 from tests.helpers.virtual.machine import Machine
@@ -93,7 +94,7 @@ def test_bucket_keeps_what_the_author_lost(tmp_path, lost_runs, later_runs):
     story(tmp_path)
 
 
-@pytest.mark.parametrize("runs", [3, 11])
+@pytest.mark.parametrize("runs", [3, *at_release(11)])
 def test_restarts_that_a_holder_missed_are_no_restore(tmp_path, runs):
     @on(a=AUTHOR, b={})
     async def story(start: Start, a, b) -> None:
@@ -128,7 +129,7 @@ def test_holder_compares_games_that_are_older_than_every_run_in_the_record(tmp_p
     story(tmp_path)
 
 
-@pytest.mark.parametrize("restores", [1, 2])
+@pytest.mark.parametrize("restores", [2, *at_release(1)])
 def test_versions_with_one_sequence_are_all_kept_and_collected(tmp_path, capsys, restores):
     @on(a=AUTHOR | BUCKET, b=BUCKET | {"collect": True})
     async def story(start: Start, a, b) -> None:

@@ -18,6 +18,7 @@ from ringgossip.content.saves import partners_of
 from ringgossip.events import AuthorChanged
 from ringgossip.identity.authority import retire
 from ringgossip.storage.published.private_copies import PrivateCopies
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.scenarios import MODELS, on, problems
 from tests.helpers.waiting import until_async
 
@@ -327,7 +328,7 @@ def copy_back(machine, content, modified_ns, name=NAME):
     os.utime(path_of(machine, name), ns=(modified_ns, modified_ns))
 
 
-@pytest.mark.parametrize("pause", [1, 60])
+@pytest.mark.parametrize("pause", [1, *at_release(60)])
 @pytest.mark.parametrize("settings", [WRITER, TRAINER, MIRROR], ids=["share", "replace", "mirror"])
 def test_trainer_that_copies_its_earlier_model_back_makes_it_count(settings, pause, tmp_path):
     @on(a=settings, b=settings, p=READER)
@@ -349,7 +350,7 @@ def test_trainer_that_copies_its_earlier_model_back_makes_it_count(settings, pau
     story(tmp_path)
 
 
-@pytest.mark.parametrize("settings", [TRAINER, MIRROR], ids=["replace", "mirror"])
+@pytest.mark.parametrize("settings", [TRAINER, *at_release(MIRROR)], ids=["replace", "mirror"])
 def test_delivery_does_not_overwrite_an_earlier_model_before_it_is_published_again(settings, tmp_path):
     slow = settings | {"share": [settings["share"][0] | {"settle_seconds": 60}]}
 

@@ -16,6 +16,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import TimedOut
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.slots import UploadSlots
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.bucket_restores import add_bucket, restore
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
@@ -300,7 +301,7 @@ async def restored_steps(start: Start, trainer: Machine, names: list[str]) -> se
     return {int((trainer.work / "models" / name).read_text().split()[1]) for name in names}
 
 
-@pytest.mark.parametrize("layout", ["fixed pair", "fixed shards"])
+@pytest.mark.parametrize("layout", ["fixed shards", *at_release("fixed pair")])
 def test_bucket_that_is_slower_than_the_trainer_gets_whole_saves(layout: str, tmp_path: Path) -> None:
     names = LAYOUTS[layout](1)
 
@@ -343,7 +344,7 @@ async def test_step_that_was_deleted_during_its_upload_is_restored(start: Start,
     assert await restored_steps(start, a, names_at(1)) == {1}
 
 
-@pytest.mark.parametrize("layout", ["fixed pair", "fixed shards"])
+@pytest.mark.parametrize("layout", ["fixed shards", *at_release("fixed pair")])
 def test_restore_finds_a_whole_save_behind_a_long_history(layout: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(index, "_MAX_HISTORY", 1)
     monkeypatch.setattr(index, "_NEARBY", 1)

@@ -7,6 +7,7 @@ import trio
 
 from tests.helpers.layouts import chosen, drawn
 from tests.helpers.layouts.replay import Folder, Writer
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.scenarios import MODELS, Start, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -16,10 +17,22 @@ LAYOUTS = {
 SEED = int(os.environ.get("LAYOUT_SEED", "1"))
 SAVES = 5
 PLAYER = {"deliver": [MODELS]}
+# The gate has one program for each way to save, and whether it commits. A release runs all in both modes.
+GATE = [
+    ("deepspeed", False),  # a folder for each step, and a pointer
+    ("espnet", False),  # symlinks
+    ("hf_trainer", False),  # rotated folders
+    ("katago", False),  # a chain of renames
+    ("save_pretrained", False),  # shards that are overwritten
+    ("timm", False),  # hard links
+    ("vits", False),  # two series of files
+    ("olmo", True),  # a renamed folder
+    ("ultralytics", True),  # overwritten files beside one that grows
+]
+OTHERS = [(name, commits) for name in LAYOUTS for commits in (False, True) if (name, commits) not in GATE]
 
 
-@pytest.mark.parametrize("commits", [False, True])
-@pytest.mark.parametrize("name", LAYOUTS)
+@pytest.mark.parametrize(("name", "commits"), [*GATE, *at_release(*OTHERS)])
 def test_reader_converges_is_never_torn_and_survives_a_kill(tmp_path, name, commits):
     @on(a={"share": [MODELS | {"mirror": True, "commits": commits}]}, b=PLAYER, c=PLAYER)
     async def story(start: Start, a, b, c) -> None:

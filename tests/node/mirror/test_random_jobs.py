@@ -16,11 +16,13 @@ import pytest
 import trio
 
 from tests.helpers.mirrors.rank_files import write
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.scenarios import MIRROR, MODELS, Start, on, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 FIRST, _, LAST = os.environ.get("JOB_SEEDS", "1..2").partition("..")
+SEEDS = range(int(FIRST), int(LAST or FIRST) + 1)
 _LOSSES = 2
 
 
@@ -83,7 +85,7 @@ class Job:
         return all(map(Path.exists, paths)) and len({path.read_text().split()[0] for path in paths}) == 1
 
 
-@pytest.mark.parametrize("seed", range(int(FIRST), int(LAST or FIRST) + 1))
+@pytest.mark.parametrize("seed", [*at_release(*SEEDS[:-1]), SEEDS[-1]])
 def test_job_always_has_a_step_to_resume_from(tmp_path, seed):
     random = Random(seed)
     ranks = random.randint(2, 3)

@@ -18,6 +18,7 @@ from ringgossip.protocol.bucket.uploads import Uploads
 from ringgossip.protocol.core import UseBucket
 from tests.helpers.mirrors.joint_job import READER, models
 from tests.helpers.mirrors.rank_files import listed, write
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.bucket_restores import add_bucket, restore
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.scenarios import MIRROR, Start, on, problems
@@ -232,7 +233,7 @@ def highest_step(machine: Machine) -> list[str]:
     return [name for name in models(machine) if name.startswith(folder)]
 
 
-@pytest.mark.parametrize("keeps", [1, 9])
+@pytest.mark.parametrize("keeps", [1, *at_release(9)])
 def test_slow_bucket_gets_whole_steps_of_a_job_and_their_latest(tmp_path: Path, keeps: int) -> None:
     @on(a=MIRROR, b=MIRROR)
     async def story(start: Start, a, b) -> None:

@@ -13,6 +13,7 @@ from ringgossip.folders.delivery.saves import SaveDeliveries
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from tests.helpers.mirrors.companion_files import SLOW, read, write
 from tests.helpers.mirrors.mirror_run import REST, Run, files, on_peers
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
@@ -53,7 +54,7 @@ async def test_second_save_leaves_at_once_and_only_when_it_is_complete(run: Run)
     assert (mirror["last"]["names"], mirror["last"]["holders"], mirror["waiting"]) == ([*PAIR], ["b"], None)
 
 
-@pytest.mark.parametrize("taught", [0, 1])
+@pytest.mark.parametrize("taught", [0, *at_release(1)])
 def test_rotated_steps_one_second_apart_arrive_and_end(tmp_path, taught):
     names = ("step-{}/left", "step-{}/right")
 

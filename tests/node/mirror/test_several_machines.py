@@ -12,6 +12,7 @@ import trio
 from tests.helpers.mirrors.distributed_checkpoints import METADATA, SHARDS
 from tests.helpers.mirrors.joint_job import READER, Job, models, warnings
 from tests.helpers.mirrors.rank_files import listed, write
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import MIRROR, MODELS, Start, on, problems
 
@@ -19,10 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 COMMITTER = MIRROR | {"share": [MODELS | {"mirror": True, "commits": True}]}
 
 
-@pytest.mark.parametrize(
-    "folder",
-    [pytest.param("step-{}", marks=pytest.mark.essential), "global_step{}"],
-)
+@pytest.mark.parametrize("folder", ["step-{}", *at_release("global_step{}")])
 def test_step_appears_and_replaces_the_last_only_with_all_machines(tmp_path, folder):
     @on(a=MIRROR, b=MIRROR, c=READER)
     async def story(start: Start, a, b, c) -> None:
@@ -228,7 +226,7 @@ async def test_steps_that_follow_each_other_quickly_leave_at_once(start: Start, 
 
 
 @pytest.mark.parametrize("commits", [False, True])
-@pytest.mark.parametrize("has_link", [False, True])
+@pytest.mark.parametrize("has_link", [True, *at_release(False)])
 def test_last_of_two_machines_gets_the_whole_step_and_its_link_back(tmp_path, commits, has_link):
     trainer = COMMITTER if commits else MIRROR
 

@@ -12,6 +12,7 @@ from ringgossip.errors import OperationFailed, TimedOut
 from tests.helpers.mirrors.distributed_checkpoints import METADATA, SHARDS
 from tests.helpers.mirrors.joint_job import READER, Job, models, warnings
 from tests.helpers.mirrors.rank_files import listed, write
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.bucket_restores import add_bucket, restore
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
@@ -127,7 +128,7 @@ async def test_share_of_a_machine_that_has_just_died_is_ended(start: Start, a, b
     assert listed(a) == JOB.files(1, 0, 1)
 
 
-@pytest.mark.parametrize("has_reader", [False, True])
+@pytest.mark.parametrize("has_reader", [False, *at_release(True)])
 def test_pointer_goes_back_and_follows_the_repeated_step(tmp_path, has_reader):
     @on(a=MIRROR, b=MIRROR, c=MIRROR, d=READER)
     async def story(start: Start, a, b, c, d) -> None:

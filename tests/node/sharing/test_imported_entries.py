@@ -10,6 +10,7 @@ import pytest
 import trio
 import yaml
 
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.game_folders import listed
 from tests.helpers.virtual.scenarios import on, problems
 from tests.search.hosts import COMMON, MERGED, PLAYER, TRAINER, add_games, count_games
@@ -49,8 +50,8 @@ def test_second_import_doubles_no_game(version, tmp_path):
     story(tmp_path)
 
 
-@pytest.mark.parametrize("grows", [False, True])
-@pytest.mark.parametrize("version", EARLIER)
+@pytest.mark.parametrize("grows", [True, *at_release(False)])
+@pytest.mark.parametrize("version", ["0.9.0", *at_release(*sorted(EARLIER.keys() - {"0.9.0"}))])
 def test_second_import_keeps_a_merged_database_from_other_trainers_but_backs_it_up(version, grows, tmp_path):
     trainer, path = TRAINER | EARLIER[version] | {"copies": 1}, "games/canonical_x.db"
 
@@ -109,7 +110,7 @@ async def test_trainer_that_plays_gets_and_sends_each_game(start, a, b, c):
     assert list(problems(b)) == ["cluster_too_small"]
 
 
-@pytest.mark.parametrize("path", [COMMON, "selfplay/job/g.jsonl"])
+@pytest.mark.parametrize("path", [COMMON, *at_release("selfplay/job/g.jsonl")])
 def test_prefix_stays_listed_and_returns_when_the_longer_file_is_withdrawn(path, tmp_path):
     name = path.removeprefix("selfplay/")
 

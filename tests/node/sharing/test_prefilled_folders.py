@@ -17,6 +17,7 @@ from ringgossip.errors import TimedOut
 from ringgossip.folders.sharing.copies import Copies
 from ringgossip.node.publisher import Publisher
 from ringgossip.storage.delivery import equal_files, old_copies
+from tests.helpers.release_cases import seed_cases
 from tests.helpers.virtual.bucket_restores import add_bucket
 from tests.helpers.virtual.game_folders import (
     GAMES,
@@ -394,9 +395,7 @@ def test_file_that_may_be_no_old_copy_stays_and_the_advice_works(lines, has_writ
     story(tmp_path)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.release) for n in range(3, 40))]
-)
+@pytest.mark.parametrize("seed", seed_cases(40, in_gate=1))
 def test_trainers_find_each_game_once_in_any_order_of_hosts(seed, tmp_path):
     random = Random(seed)
 

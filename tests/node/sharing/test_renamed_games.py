@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from ringgossip.node.sharing.renamed_games import RenamedGames
+from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.game_folders import files, games, listed, play
 from tests.helpers.virtual.game_pairs import PAIR
 from tests.helpers.virtual.scenarios import on
@@ -22,8 +23,14 @@ def move_to_another_disk(old, new):
     shutil.rmtree(old)
 
 
-@pytest.mark.parametrize("is_off", [False, True])
-@pytest.mark.parametrize("move", [shutil.move, move_to_another_disk])
+@pytest.mark.parametrize(
+    ("move", "is_off"),
+    [
+        (shutil.move, True),
+        (move_to_another_disk, False),
+        *at_release((shutil.move, False), (move_to_another_disk, True)),
+    ],
+)
 def test_moved_run_counts_once_and_only_the_same_files_withdraw(tmp_path, move, is_off):
     jobs = [f"{number}.{suffix}" for number in range(20) for suffix in ("db", "jsonl")]
 
