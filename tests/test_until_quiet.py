@@ -6,7 +6,7 @@ import trio
 from tests.helpers.virtual.quiet import SILENCE, until_quiet
 from tests.helpers.virtual.scenarios import MODELS, Start, on, save, tree
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 PAIR = {"a": {"share": [MODELS | {"mirror": True}]}, "b": {"deliver": [MODELS]}}
 LIMIT = 30
