@@ -2,7 +2,7 @@
 
 All strategies use the same gossip. A strategy's `Plan` only sets which peers are notified at once, how many
 copies are urgent, and how often under-replicated artifacts are offered again. `auto` picks a plan by the kind
-of artifact and node; see `protocol/policy/weights.py`.
+of artifact and node; see `protocol/policy/push_plans.py`.
 
 To add a strategy, register it before you start or open a peer:
 

@@ -20,8 +20,9 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import JOINED, kinds_of
-from ringgossip.protocol.policy.census import Wanted, refusal_code, rendezvous
+from ringgossip.protocol.policy.census import Wanted, refusal_code
 from ringgossip.protocol.policy.eligibility import Verdict
+from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 
 WRITES, READS, FAILS = "w", "r", "-"
 

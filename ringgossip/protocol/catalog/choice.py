@@ -44,6 +44,9 @@ def _may_have_other_name(local: Record, winner: Record | None, delivered: Entry 
     return local.life.renamed or (delivered is None and is_earlier_file)
 
 
+ANY_AUTHOR = ""  # as the `origin` of a `Slot`
+
+
 class Slot(NamedTuple):
     """The artifacts that compete for one name or path."""
 

@@ -13,7 +13,7 @@ queued, but gets no turn.
 attempts is persisted (the flag `tries`), so after a restart the backoff continues instead of retrying
 everything at once.
 
-The lottery is an exponential race (see `policy/weights.py`) on a shared virtual clock. The race is
+The lottery is an exponential race (see `policy/weighted_sampling.py`) on a shared virtual clock. The race is
 memoryless, so a late entry competes on equal terms.
 """
 

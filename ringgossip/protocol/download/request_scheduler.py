@@ -35,8 +35,8 @@ from ringgossip.protocol.download.zones import Zones
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import LATE, TokenBucket
+from ringgossip.protocol.policy.download_order import Lane
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.weights import Lane
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT

@@ -11,7 +11,7 @@ from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.download.download_queue import DownloadQueue
 from ringgossip.protocol.download.pull import Pull
-from ringgossip.protocol.policy.weights import is_rank_of_update
+from ringgossip.protocol.policy.download_order import is_rank_of_update
 from ringgossip.protocol.settings import DownloadSettings
 
 _OVERTAKING = 4  # extra slots beyond `active` for downloads more urgent than a running one

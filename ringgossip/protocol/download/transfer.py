@@ -5,7 +5,7 @@ Every wanted record waits in the `backlog` until `lifecycle` gives it one of the
 peers that have any, rarest first (`request_scheduler`); `replies` and `bodies` handle the answers.
 
 - Priority is evaluated for every request, so a checkpoint never waits behind a database, and a new game
-  waits behind neither (`Lane` in `policy/weights.py`). The total bytes in flight are bounded.
+  waits behind neither (`Lane` in `policy/download_order.py`). The total bytes in flight are bounded.
 - A chunk is requested twice only if there is nothing else to request from that holder.
 - A silent holder's requests are reassigned, but its late responses are accepted.
 """
@@ -33,9 +33,9 @@ from ringgossip.protocol.download.supply import BucketSource, Supply
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import TokenBucket
+from ringgossip.protocol.policy.download_order import SMALL_BYTES, Lane
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.weights import SMALL_BYTES, Lane
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings

@@ -22,7 +22,7 @@ from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Pull, Stripes
 from ringgossip.protocol.download.sources import Ask, ChunkSource
 from ringgossip.protocol.links.connections import nearest
-from ringgossip.protocol.policy.census import rendezvous
+from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings

@@ -8,6 +8,8 @@ verbs/        the requests that take several steps, such as `wait` and `rollback
 schedule.py   the deadlines
 queries.py    everything that other packages may read
 bounds.py     the limits of the tables, which the simulator checks
+
+`task_tickets.py` connects a verb that publishes with the answer, which passes through `dispatch.py`.
 """
 
 from ringgossip.protocol.peer.inputs import PeerCore

@@ -1,7 +1,11 @@
 """The dispatch table: what handles each message and each notice, and which deadlines that may move.
 
 A handler is a state machine's method or, if several machines are involved, a function of an `on_*` module.
-Every input ends in `finish`, which dispatches notices until only effects remain.
+It returns effects, which are for the driver, and notices, which are for other state machines. Every input
+ends in `finish`, which dispatches notices until only effects remain.
+
+`schedule.py` caches the state machines' deadlines. A row's scope says which of them must be read again after
+its handler: by default `ALL`; for frequent inputs only those of `TRANSFERS`, or `NOTHING_CACHED`.
 """
 
 from collections.abc import Callable, Iterable
@@ -11,9 +15,18 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import ArtifactRejected, Event
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol import core
-from ringgossip.protocol.peer import on_bucket, on_certificates, on_copies, on_links, on_members, on_records
+from ringgossip.protocol.peer import (
+    on_bucket,
+    on_certificates,
+    on_copies,
+    on_links,
+    on_members,
+    on_records,
+    on_remote_copies,
+)
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.peer.schedule import ALL, MEMBERSHIP, TRANSFERS, Scope
+from ringgossip.protocol.peer.schedule import ALL, NOTHING_CACHED, TRANSFERS, Scope
+from ringgossip.protocol.peer.task_tickets import is_from_task, task_ticket_of
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.wire import messages as wire
 from ringgossip.wire.messages import Message
@@ -66,7 +79,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message(
         _ABOUT_MEMBERS,
         lambda m, msg, peer, source, now: m.membership.receive(msg, peer, source, now),
-        MEMBERSHIP,
+        NOTHING_CACHED,
     ),
     **_message([wire.Hello], on_links.on_hello),
     **_message([wire.WallClock], on_links.on_wall_clock),
@@ -81,12 +94,12 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.ReportWanted], lambda m, msg, peer, _, now: m.reports.receive(msg, peer, now)),
     **_message([wire.Report], lambda m, msg, peer, _, now: m.reports.receive(msg, peer, now)),
     # The catalog.
-    **_message([wire.News], on_records.on_rumor_received, MEMBERSHIP),
+    **_message([wire.News], on_records.on_rumor_received, NOTHING_CACHED),
     **_message([wire.NewsKnown], lambda m, msg, peer, source, now: m.rumors.receive(msg, peer, source, now)),
-    **_message([wire.Records], on_records.on_records_received, MEMBERSHIP),
+    **_message([wire.Records], on_records.on_records_received, NOTHING_CACHED),
     **_message([wire.Batch], on_records.on_batch_received),
     **_message(
-        [wire.BatchWanted], lambda m, msg, peer, _, now: m.batches.requested(msg, peer, now), MEMBERSHIP
+        [wire.BatchWanted], lambda m, msg, peer, _, now: m.batches.requested(msg, peer, now), NOTHING_CACHED
     ),
     **_message(_ANTI_ENTROPY, on_records.on_anti_entropy_message),
     **_message(
@@ -107,20 +120,20 @@ _MESSAGES: dict[type, _Row] = {
         lambda m, msg, peer, source, now: m.serving.receive(msg, peer, source, now),
         TRANSFERS,
     ),
-    **_message(_AVAILABILITY, on_copies.on_chunk_availability, TRANSFERS),
+    **_message(_AVAILABILITY, on_remote_copies.on_chunk_availability, TRANSFERS),
     # Copies.
-    **_message([wire.Holding], on_copies.on_holdings_update, TRANSFERS),
-    **_message([wire.HoldingsDigest], on_copies.on_holdings_message, MEMBERSHIP),
-    **_message([wire.HoldingsWanted, wire.HoldingsList], on_copies.on_holdings_message),
+    **_message([wire.Holding], on_remote_copies.on_holdings_update, TRANSFERS),
+    **_message([wire.HoldingsDigest], on_remote_copies.on_holdings_message, NOTHING_CACHED),
+    **_message([wire.HoldingsWanted, wire.HoldingsList], on_remote_copies.on_holdings_message),
     **_message(
         [wire.AbsentHolder], lambda m, msg, peer, _, now: m.absent_holders.on_absence_reported(msg, peer, now)
     ),
-    **_message([wire.Relayed], on_copies.on_relayed_holdings),
+    **_message([wire.Relayed], on_remote_copies.on_relayed_holdings),
     **_message([wire.PledgeWanted], lambda m, msg, peer, _, now: m.eviction.receive(msg, peer, now)),
-    **_message([wire.Pledged], on_copies.on_pledge_answered),
+    **_message([wire.Pledged], on_remote_copies.on_pledge_answered),
     **_message([wire.VerifyWanted], lambda m, msg, peer, _, now: m.verification.receive(msg, peer)),
     **_message([wire.Verified], lambda m, msg, peer, _, now: m.verification.receive(msg, peer)),
-    **_message([wire.PlaceWanted], on_copies.on_location_requested),
+    **_message([wire.PlaceWanted], on_remote_copies.on_location_requested),
     **_message(
         [wire.Placed],
         lambda m, msg, peer, _, now: m.shared_storage.on_location_received(peer, msg.entry, msg.place, now),
@@ -128,13 +141,13 @@ _MESSAGES: dict[type, _Row] = {
     **_message(_ABOUT_BUCKET, lambda m, msg, peer, _, now: m.bucket.receive(msg, peer, now)),
     # Requests.
     **_message([wire.Offer], lambda m, msg, peer, _, now: m.offers.heard(msg, peer, now)),
-    **_message([wire.EarlierOffer], on_copies.on_older_version_offered),
-    **_message([wire.OfferAnswered], on_copies.on_offer_answered),
+    **_message([wire.EarlierOffer], on_remote_copies.on_older_version_offered),
+    **_message([wire.OfferAnswered], on_remote_copies.on_offer_answered),
     **_message([wire.SyncWanted], lambda m, msg, peer, _, now: m.offers.list_for(msg, peer, now)),
     **_message([wire.SyncDone], lambda m, msg, peer, _, now: m.requests.list_heard(peer, msg, now)),
 }
 
-_IGNORE = _Row(lambda *_: [], MEMBERSHIP)
+_IGNORE = _Row(lambda *_: [], NOTHING_CACHED)
 
 # Handlers take (machines, notice, now).
 _NOTICES: dict[type, _Row] = {
@@ -152,12 +165,12 @@ _NOTICES: dict[type, _Row] = {
         core.CertificateReceived,
         lambda m, notice, now: on_certificates.store_certificate(m, notice.certificate, now),
     ),
-    **_notice(core.HeartbeatReceived, on_records.on_heartbeat, MEMBERSHIP),
+    **_notice(core.HeartbeatReceived, on_records.on_heartbeat, NOTHING_CACHED),
     **_notice(core.WantChanged, on_records.on_want_changed),
     **_notice(core.RankChanged, on_records.on_rank_changed),
     **_notice(core.Expired, on_records.on_record_expired),
     **_notice(core.Retired, lambda m, notice, now: on_records.on_artifact_ended(m, notice.record, now)),
-    **_notice(core.Rescanned, on_copies.on_artifact_rescanned),
+    **_notice(core.Rescanned, on_remote_copies.on_artifact_rescanned),
     **_notice(core.SurvivorChanged, on_records.on_survivor_changed),
     **_notice(
         core.OlderVersionKnown,
@@ -229,7 +242,7 @@ def finish(m: Machines, out: core.Out, now: float, scope: Scope = ALL) -> list[c
     A notice's effects take its position in `out`, so they precede later items that were decided before them.
     If a notice may undo what another state machine is about to decide, finish it before calling that machine.
     """
-    if scope is not MEMBERSHIP:
+    if scope is not NOTHING_CACHED:
         m.schedule.touch(scope)
     for item in out:
         if type(item) in _OBSERVED:
@@ -264,11 +277,11 @@ def _expand(m: Machines, out: core.Out, effects: list[Any], events: list[Event],
             effects.append(item)
             if type(item) is core.Tell:
                 events.append(item.event)
-            elif isinstance(item, core.Published | core.PublishRefused) and item.ticket < 0:
-                # A task, such as a rollback, publishes with its ticket negated, and awaits this answer.
-                m.tasks.resume(-item.ticket, item, now)
+            elif isinstance(item, core.Published | core.PublishRefused) and is_from_task(item.ticket):
+                # A task, such as a rollback, has published this, and awaits the answer.
+                m.tasks.resume(task_ticket_of(item.ticket), item, now)
             continue
-        if row.scope is not MEMBERSHIP:
+        if row.scope is not NOTHING_CACHED:
             m.schedule.touch(row.scope)
         reactions = row.handler(m, item, now)
         if reactions:

@@ -49,6 +49,7 @@ from ringgossip.protocol.peer import (
     on_copies,
     on_links,
     on_members,
+    on_own_records,
     on_records,
 )
 from ringgossip.protocol.peer.dispatch import finish
@@ -142,7 +143,8 @@ class PeerCore:
         """Start the downloads that need not wait for the first rescan, and have ended records archived."""
         m = self.machines
         out: Out = []
-        is_large_catalog = bool(rest_after(len(m.catalog)))
+        pause_between_passes = rest_after(len(m.catalog))
+        is_large_catalog = pause_between_passes > 0
         for record in m.catalog.records():
             if m.catalog.unlisted(record):
                 m.archiving.consider(record, now)
@@ -537,11 +539,14 @@ class PeerCore:
     def withdraw(
         self, ticket: int, key: ArtifactKey, now: float, renamed: bool = False, up_to: int | None = None
     ) -> list[Effect]:
-        """Withdraw one of our artifacts; `Published` (with the withdrawal) or `PublishRefused` answers."""
+        """Withdraw one of our artifacts; `Published` (with the withdrawal) or `PublishRefused` answers.
+
+        With `up_to`, withdraw only its older versions, up to that sequence.
+        """
         m = self.machines
         if up_to is not None:
             return finish(m, m.authorship.end_older(ticket, key, up_to, now), now)
-        history_from = 0
+        history_from = 0  # the first sequence that holders may keep in their trash; 0 for none
         if renamed:  # The old name keeps its history.
             newest = m.catalog.get(key)
             if newest is not None:
@@ -562,7 +567,7 @@ class PeerCore:
     def pin(self, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> list[Effect]:
         """Set or clear a pin; `Published` or `PublishRefused` answers. An author signs it for all nodes."""
         m = self.machines
-        return finish(m, on_records.pin(m, ticket, key, pinned, now), now)
+        return finish(m, on_own_records.pin(m, ticket, key, pinned, now), now)
 
     def order(self, der: bytes, now: float) -> tuple[NodeCertificate, list[Effect]]:
         """Apply the authority's order to retire a name. The order spreads like a certificate.
@@ -613,7 +618,7 @@ class PeerCore:
     def record_persisted(self, record: Record, now: float) -> list[Effect]:
         """Handle a persisted record. If it is our own, admit and announce it."""
         m = self.machines
-        return finish(m, on_records.on_record_persisted(m, record, now), now)
+        return finish(m, on_own_records.on_record_persisted(m, record, now), now)
 
     def records_archived(self, records: Sequence[Record] | None, now: float) -> list[Effect]:
         """Handle the records of `ArchiveRecords` that were stored; None if the write failed."""

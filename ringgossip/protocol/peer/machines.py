@@ -186,7 +186,7 @@ class Machines:
         self._build_redundancy(self.context, restored)
         self._build_deleted_games(self.context)
         self._build_requests(self.context, restored)
-        self.schedule = self._schedule()
+        self.schedule = self._build_schedule()
         self._restore(restored)
 
     # --- the layers that `Context` has --------------------------------------------------------------
@@ -445,7 +445,7 @@ class Machines:
             signer=self.signer,
             kept=restored.keys,
             links=self.dialing.peers,
-            hears=self._hears_keys,
+            hears=self._may_get_gossip_key,
             now=self.started_at,
         )
 
@@ -571,7 +571,7 @@ class Machines:
             self.older_version_repair,
             access=self.bucket_access,
             first_read=self.first_read,
-            orders=self._orders,
+            orders=self._credential_orders,
             is_held=self.lost_versions.is_held_by_member,
             is_caught_up=self._has_compared_or_has_no_seeds,
         )
@@ -633,7 +633,7 @@ class Machines:
 
     # --- the start ----------------------------------------------------------------------------------
 
-    def _schedule(self) -> Schedule:
+    def _build_schedule(self) -> Schedule:
         """Order the state machines that have timers as they are woken. Membership runs first."""
         timed: tuple[Machine, ...] = (
             self.breakers,
@@ -772,7 +772,7 @@ class Machines:
             return Reader("", reads=())
         return self.rules.reader(peer)
 
-    def _orders(self) -> list[bytes]:
+    def _credential_orders(self) -> list[bytes]:
         """Return the orders that end or extend credentials. Those that rotate the gossip key are secret."""
         ending = [
             certificate.der
@@ -792,7 +792,7 @@ class Machines:
         """Return whether a member supports this set of the catalog."""
         return set_ in SETS or set_ in self._shared_sets(peer)
 
-    def _hears_keys(self, peer: PeerId) -> bool:
+    def _may_get_gossip_key(self, peer: PeerId) -> bool:
         """Return whether a member may be sent a new gossip key. Token nodes use different keys."""
         certificate = self.valid_certificate(peer)
         # Before its hello, a linked peer may still turn out to be too old.
@@ -808,7 +808,7 @@ class Machines:
         if self.membership.is_refused(peer):
             return NEVER  # For example, it is the author of a version that we want.
         until = self.breakers.held_until(peer, BY_DIALLING, now)
-        if now < until and self._is_awaited(peer):
+        if now < until and self._is_needed_as_source(peer):
             longest = self.settings.links.longest_retry
             until = self.breakers.held_until(peer, BY_DIALLING, now, longest)
         if now < until and self.is_alive(peer):
@@ -825,7 +825,7 @@ class Machines:
         ours = self.extensions.extended(self.signer.certificate)
         return ours.grant is not None and self.clock.wall(now) > ours.not_after
 
-    def _is_awaited(self, peer: PeerId) -> bool:
+    def _is_needed_as_source(self, peer: PeerId) -> bool:
         """Return whether the peer holds a version that we want and that no linked peer can serve."""
         if self.transfer.unserved.awaits(self.membership.name_of(peer)):
             return True

@@ -92,11 +92,13 @@ def _addresses_to_dial(m: Machines, members: Iterable[tuple[bytes, bytes]], now:
 
 def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     """Handle a change of what the bucket has of one artifact."""
+    has_other_newest = notice.is_new  # Otherwise we have only learned more about what the bucket has.
+    previous_entry = notice.before
     archived = m.catalog.archive.find(notice.key_hash)
     if archived is not None:
         if m.bucket.uploads.awaits_end(archived):
             m.catalog.recall(notice.key_hash)
-        elif notice.is_new and not notice.before:
+        elif has_other_newest and not previous_entry:
             return []  # The first scan reports every stored artifact.
     newest = m.catalog.with_key_hash(notice.key_hash)
     if newest is None:
@@ -104,15 +106,15 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     m.archiving.consider(newest, now)
     key = newest.key
     out: Out = []
-    if notice.is_new and key.origin == m.name:
+    if has_other_newest and key.origin == m.name:
         out += _report_own_version_stored(m, key)
-    if notice.before:
-        m.lost_versions.on_copy_dropped(notice.before, now)
+    if previous_entry:
+        m.lost_versions.on_copy_dropped(previous_entry, now)
     m.bucket.uploads.progressed(newest, now)
     m.pending_fetches.check(key, now)
     m.bucket.kept.check(newest, now)
     m.retention_rules.changed(newest, now)
-    if notice.is_new:
+    if has_other_newest:
         out += m.lost_versions.on_copy_found(key, now)
     else:
         out += m.lost_versions.on_older_version_known(key, now)

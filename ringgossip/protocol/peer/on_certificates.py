@@ -74,7 +74,7 @@ def store_certificate(m: Machines, certificate: NodeCertificate, now: float) -> 
         return []
     if not m.token_admission.may_enter(certificate, now):
         return report_token_full(m, certificate)
-    old_retirement = m.catalog.retired(certificate.name)
+    old_retired_generation = m.catalog.retired(certificate.name)
     old_certificate = m.catalog.newest(certificate.name)
     m.catalog.add_certificate(certificate)
     m.token_admission.entered(certificate, now)
@@ -84,7 +84,7 @@ def store_certificate(m: Machines, certificate: NodeCertificate, now: float) -> 
     out += m.admission.certificate_arrived(certificate)
     if certificate.retires or certificate.generation > 1:
         m.bucket.discovery.orders_changed(now)
-    if m.catalog.retired(certificate.name) != old_retirement:
+    if m.catalog.retired(certificate.name) != old_retired_generation:
         out += _on_name_retired(m, certificate, now)
     elif old_certificate is not None and _is_revoked_but_in_use(m, old_certificate):
         out += _on_revocation(m, now)  # The name was enrolled again.

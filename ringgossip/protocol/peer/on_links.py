@@ -166,7 +166,8 @@ def _is_too_old(hello: Hello) -> bool:
 def on_wall_clock(m: Machines, message: WallClock, sender: PeerId, source: Source, now: float) -> Out:
     """Take a member's wall clock into account, unless it is a token node."""
     certificate = m.valid_certificate(sender)
-    if certificate is None or certificate.grant is not None:
+    is_enrolled = certificate is not None and certificate.grant is None
+    if not is_enrolled:
         return []
     m.clock.heard(sender, message, now)
     return m.expiry.on_clock_changed(now)

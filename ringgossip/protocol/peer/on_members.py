@@ -95,7 +95,7 @@ def advertise_if_changed(m: Machines, old_metadata: MemberFacts, now: float) -> 
 
 
 def on_keep_limits_reached(m: Machines, notice: LimitsReached, now: float) -> Out:
-    """Advertise the kinds whose older versions we hold only as a keeper."""
+    """Advertise the kinds for which this node has reached a limit of its `keep:` setting."""
     old_metadata = m.rules.facts()
     m.rules.limited_kinds = notice.kinds
     return advertise_if_changed(m, old_metadata, now)
@@ -106,7 +106,8 @@ def on_keep_limits_reached(m: Machines, notice: LimitsReached, now: float) -> Ou
 
 def retry_peer(m: Machines, peer: PeerId, now: float) -> Out:
     """Retry a peer that is known to be reachable, without waiting for its breakers."""
-    if not m.breakers.reachable(peer, now):
+    was_breaker_open = m.breakers.reachable(peer, now)
+    if not was_breaker_open:
         return []
     m.dialing.member_up(peer, now)
     return m.transfer.wake(now)
@@ -144,9 +145,8 @@ def on_link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) 
     m.relayed_receipts.on_link_broken(peer)
     m.batches.link_broken(peer)
     m.announcing.check_now(now)
-    m.lost_versions.on_member_changed(
-        peer, now
-    )  # A link that was silently dead made its artifacts look lost.
+    # A link that was silently dead made its artifacts look lost.
+    m.lost_versions.on_member_changed(peer, now)
     out += m.transfer.link_broken(peer, now, replaced)
     out += m.anti_entropy.link_broken(peer, now)
     return out

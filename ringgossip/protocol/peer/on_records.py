@@ -1,17 +1,16 @@
-"""Reactions to records: from other peers, from our own publications, and when an artifact ends.
+"""Reactions to records: when one arrives, when it enters the catalog, and when its artifact ends.
 
 A peer's record is offered to `admission`, has its signature verified by the driver, and enters the catalog.
-Our own record enters it once the driver has persisted it. Both then pass through `on_record_admitted`.
+Our own record enters it in `on_own_records.py`. Both then pass through `on_record_admitted`.
 Throughout, `before` is the artifact's record that the new one has replaced in the catalog, and `sender` is
 None for a record that we have just signed.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
-from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import is_older
-from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, publication_of
+from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.events import (
     ArtifactAnnounced,
@@ -24,20 +23,14 @@ from ringgossip.events import (
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.admission import Offered
-from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import (
-    LINK,
     BucketProgressed,
-    Drop,
     Expired,
     HeartbeatReceived,
-    NeedLink,
     Out,
     Persist,
-    Published,
-    PublishRefused,
     RankChanged,
-    Send,
     Source,
     SurvivorChanged,
     Tell,
@@ -56,8 +49,10 @@ def on_heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
     may_resume_publishing = not m.authorship.ready or (m.authorship.is_blind and m.knows_catalog())
     if not may_resume_publishing:
         agrees = m.anti_entropy.agrees(notice.peer, notice.root, now)
+        # The outline is the catalog without the frequent updates of growing files, which spread in batches.
         if agrees or m.anti_entropy.matches_outline(notice.root):
-            if m.anti_entropy.exchanges == 1:
+            is_first_comparison = m.anti_entropy.exchanges == 1
+            if is_first_comparison:
                 m.tasks.changed = True  # A request may be waiting for this first comparison.
             return []
     m.schedule.touch(ALL)
@@ -104,7 +99,8 @@ def on_rumor_received(m: Machines, news: News, sender: PeerId, source: Source, n
 def on_records_received(m: Machines, message: Records, sender: PeerId, source: Source, now: float) -> Out:
     """Have the records verified that a peer sent us outside of a rumor."""
     m.anti_entropy.backlog.answered(sender)
-    if not message.records:
+    marks_end_of_models = not message.records
+    if marks_end_of_models:
         m.admission.models_offered()
     offered = m.admission.offer(message.records, sender)
     return _on_records_offered(m, offered, sender, now)
@@ -112,7 +108,8 @@ def on_records_received(m: Machines, message: Records, sender: PeerId, source: S
 
 def on_batch_received(m: Machines, batch: Batch, sender: PeerId, source: Source, now: float) -> Out:
     """Have the records of routine versions verified."""
-    if not batch.records:
+    marks_end_of_answer = not batch.records
+    if marks_end_of_answer:
         m.batches.answered(sender)
     offered = m.admission.offer(batch.records, sender)
     return _on_records_offered(m, offered, sender, now)
@@ -210,16 +207,18 @@ def _on_record_replaced(m: Machines, record: Record, before: Record, now: float)
 
 
 def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
-    """Pass a new record on: by gossip or, if it is routine, only to those who need it now."""
+    """Pass a new record on: by gossip or, if a file has merely grown, only to those who need it now."""
     if not KINDS[record.kind].live:
         return m.rumors.tell(record, now, but=sender)
     m.outline.update(record)
     out = m.batches.admitted(record, sender, now)
-    if not record.is_routine:
+    has_only_new_content = record.is_routine
+    if not has_only_new_content:
         m.announcing.forget(record.key)
         return out + m.rumors.tell(record, now, but=sender)
     m.anti_entropy.expect_differences(until=now + m.settings.routine.spread_within)
-    if sender is None and before is not None:
+    is_just_signed = sender is None
+    if is_just_signed and before is not None:
         return out + m.announcing.published(before, record, now)
     m.announcing.forget(record.key)
     return out
@@ -228,15 +227,15 @@ def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId |
 def _report_admission(m: Machines, record: Record, was_listed: bool, now: float) -> Out:
     """Emit the event for a record that entered the catalog."""
     artifact = record.key.text
-    unlisted = m.catalog.unlisted(record)
-    if not unlisted:
+    why_unlisted = m.catalog.unlisted(record)
+    if not why_unlisted:
         return [Tell(ArtifactAnnounced(artifact, record.sequence, record.size))]
-    if unlisted is Unlisted.EXPIRED:
+    if why_unlisted is Unlisted.EXPIRED:
         if not was_listed:
             return []
         return [Tell(_expiry_event(m, record))]
     out: Out = []
-    if unlisted is Unlisted.NOT_PERMITTED:
+    if why_unlisted is Unlisted.NOT_PERMITTED:
         out += m.event_throttle.tell(record.origin, ArtifactNotPermitted(artifact, record.sequence), now)
     if record.withdrawn:
         out.append(Tell(ArtifactWithdrawn(artifact, record.sequence)))
@@ -282,7 +281,7 @@ def _note_copy_of_author(m: Machines, record: Record, before: Record | None) -> 
     if is_rollback(record):
         return  # Its author may still have to download the content.
     if m.batches.is_ahead_of_holdings(record):
-        return
+        return  # Its author announces that copy to us later.
     dropped = b""
     if before is not None and not m.dialing.linked(record.signer):
         # Without a link the author will not announce that it dropped the previous version, so assume it.
@@ -363,8 +362,10 @@ def on_rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
         m.undo.schedule_check(now)
     if not m.ranking.is_outranked(record):
         m.backups.end_cooldown(record.key)
-    elif m.rules.census_of(record).releasing:
-        m.pushes.cancel(record)  # Its targets may never fetch it now.
+    else:
+        members_that_lost_interest = m.rules.census_of(record).releasing
+        if members_that_lost_interest:
+            m.pushes.cancel(record)  # Its targets may never fetch it now.
     if m.wants.wants_now(record, now):
         out.append(WantChanged(record, wanted=True))
         return out
@@ -427,127 +428,3 @@ def on_records_archived(m: Machines, records: Sequence[Record] | None, now: floa
             m.retention_rules.archived(key)
             m.series.archived(key)
             m.keep.on_record_archived(key)
-
-
-# --- our own records ------------------------------------------------------------------------------
-
-
-def on_record_persisted(m: Machines, record: Record, now: float) -> Out:
-    """Handle a persisted record. If it is our own, admit and announce it."""
-    ticket = m.authorship.record_persisted(record)
-    if ticket is None:
-        return []
-    before = m.catalog.get(record.key)
-    is_newer = before is None or before.sequence < record.sequence
-    if is_newer or record.sequence == MAX_SEQUENCE:
-        m.catalog.admit(record)
-    if m.catalog.get(record.key) != record:
-        # Another record of this artifact has entered the catalog while ours was being written.
-        return m.authorship.again(record.key)
-    out: Out = []
-    has_new_content = before is not None and before.root != record.root
-    if has_new_content:  # These two flags were about the previous file.
-        out += m.flags.detach(record.key, 0)
-        out += m.flags.forget_overtaken(record.key)
-    if _has_no_content_to_spread(m, record):
-        out += on_record_admitted(m, record, before, None, now)
-    else:
-        out += _on_version_published(m, record, before, now)
-    out.append(Published(ticket, record, unchanged=False))
-    out += m.authorship.next_after(record.key)
-    return out
-
-
-def _has_no_content_to_spread(m: Machines, record: Record) -> bool:
-    """Return whether our record is a withdrawal, or only amends a version that we no longer hold."""
-    if record.withdrawn:
-        return True
-    return m.authorship.is_amending(record.key) and not m.inventory.holds_content(record)
-
-
-def _on_version_published(m: Machines, record: Record, before: Record | None, now: float) -> Out:
-    """Make a version of ours visible, and push it to the first peers."""
-    out: Out = []
-    visible = m.versions.visible(record.key)
-    is_content_visible = visible is not None and visible.root == record.root
-    if not is_rollback(record) or is_content_visible:  # A rollback to other content is pulled below.
-        out += on_copies.on_copy_added(m, record, now)
-    out += m.transfer.superseded(record, now)
-    out += on_record_admitted(m, record, before, None, now)
-    if is_rollback(record):
-        out += m.older_versions.offer_rollback(record, m.placement.rollback_sources(record))
-        _code, pull_effects = m.fetching.pull(record, PRIORITIES.index("high"), None, now)
-        out += pull_effects
-    out += _push(m, record, now)
-    return out
-
-
-def _push(m: Machines, record: Record, now: float) -> Out:
-    """Choose the first peers that should pull our new version, and track whether it reaches them."""
-    out: Out = []
-    targets, refusals = m.spreading.push_targets(record, now)
-    if record.is_routine:
-        targets = [peer for peer in targets if m.announcing.is_notified(peer, record)]
-    else:
-        out += _announce(m, record, targets)
-    out += refusals
-    names = [m.membership.name_of(peer) for peer in targets]
-    return out + m.pushes.on_push_started(record, m.rules.plan(record.kind).name, names, now)
-
-
-def _announce(m: Machines, record: Record, targets: Iterable[PeerId]) -> Out:
-    """Send a record to its push targets, or open links to them, so that they pull immediately."""
-    news = News((record.packed,))
-    catalog_set = m.catalog.set_of(record)
-    out: Out = []
-    for peer in targets:
-        if not m.knows_set(peer, catalog_set):
-            continue
-        if m.dialing.linked(peer):
-            out.append(Send(peer, news, LINK))
-        else:
-            out.append(NeedLink(peer))
-    return out
-
-
-def roll_back(
-    m: Machines,
-    ticket: int,
-    target: Record,
-    current: Record,
-    now: float,
-    partners: bytes = b"",
-    *,
-    overrides_file: bool = True,
-) -> Out:
-    """Publish the content of `target` in place of the version `current`; answered like `publish`."""
-    own_key = target.key._replace(origin=m.name)
-    out: Out = []
-    for record in m.versions.drop_overwritten(own_key, target.root):
-        out.append(Drop(record))
-        out += on_copies.on_copy_dropped(m, record, now)
-    overridden = m.catalog.get(own_key) if overrides_file else None
-    draft = rollback_draft(ticket, target, current, overridden, m.clock.wall(now), partners)
-    out += m.authorship.publish(draft, now)
-    return out
-
-
-def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> Out:
-    """Set or clear a pin; `Published` or `PublishRefused` answers. An author signs it for all nodes."""
-    record = m.catalog.get(key)
-    if record is None:
-        return [PublishRefused(ticket, "no node has published it: see `ringgossip artifacts`")]
-    if pinned and m.catalog.unlisted(record) and m.versions.visible(key) is None:
-        return [PublishRefused(ticket, f"it is {m.catalog.unlisted(record)}, and no copy is here")]
-    out = m.flags.pin(key, pinned)
-    if pinned and key.origin != m.name:  # An author has deleted or offloaded its file on purpose.
-        out += m.flags.forget_eviction(key)
-        m.rules.reconsider(record, now)
-    m.expiry.schedule_sweep_for(record, now)
-    m.keep.on_artifact_changed(key, now)
-    m.eviction.on_pin_changed(now)
-    if key.origin == m.name:
-        out += m.authorship.pin(ticket, record, pinned, now)
-    else:
-        out.append(Published(ticket, record, unchanged=True))
-    return out

@@ -2,8 +2,8 @@
 
 A query moves no deadline and causes no effect, and its caller must not modify the result. Most queries are a
 state machine's own method, which has the signature and the documentation; adding one takes one line.
-A query keeps that method's name, and adds its owner's where the name alone would be unclear:
-`inventory.versions` is `inventory_versions`.
+Such an alias may say more than the method's name, which relies on its owner: `trash.budget` is
+`trash_budget`. Aliases and methods are grouped by subject.
 """
 
 from collections import Counter
@@ -38,6 +38,7 @@ from ringgossip.protocol.status.overview import Overview, overview
 from ringgossip.protocol.status.views import Search, Views
 
 _LONG_GONE = 3600.0  # seconds after which lists of members fold an absent one into a line
+_ANY_ARTIFACT: None = None  # instead of a list of artifacts: the caller must check them all
 
 
 class MemberQueries:
@@ -71,6 +72,7 @@ class Queries(MemberQueries):
         views = Views(context, m.shared_storage)
         self._views = views
         explainer = m.explainer
+        pointing = Pointing(context, choice=m.choice)
         waiting = Waiting(context)
         search = Search(context, views)
 
@@ -82,19 +84,22 @@ class Queries(MemberQueries):
         self.wall = m.clock.wall  # Unix seconds, as in our records
 
         # Members; see also `MemberQueries`.
+        self.recent_members = m.lost_versions.recent_members
+        self.token_nodes = m.membership.token_nodes
+        self.refused = m.membership.refused
+        self.usurper = m.membership.usurper  # another member that answers at our address
+        self.is_living = m.choice.is_living
+        self.latest_limits_hit = m.limits_hit.latest
+
+        # Certificates, and the orders that revoke or extend them.
         self.certificate = m.catalog.certificate
         self.revocation = m.catalog.revocation  # the order or newer certificate that ends a certificate
         self.retired = m.catalog.retired
         self.retired_certificates = m.catalog.retired_certificates
-        self.recent_members = m.lost_versions.recent_members
-        self.extended = m.extensions.extended
+        self.extended = m.extensions.extended  # a certificate with the expiry that is in force
         self.extension_of = m.extensions.extension_of
         self.extension_orders = m.extensions.orders
-        self.token_nodes = m.membership.token_nodes
-        self.refused = m.membership.refused
-        self.usurper = m.membership.usurper
-        self.breaker_views = views.breaker_views
-        self.latest_limits_hit = m.limits_hit.latest
+        self.reader_of = m.rules.reader_of
 
         # The catalog: the newest record of each artifact.
         self.record = m.catalog.get
@@ -104,150 +109,176 @@ class Queries(MemberQueries):
         self.listed = m.catalog.listed
         self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
-        self.with_root = m.catalog.with_root
         self.rivals = m.catalog.rivals  # like `named`, without reading archived records that hide nothing
+        self.with_root = m.catalog.with_root
         self.latest = m.catalog.latest
-        self.steps = m.catalog.steps
-        self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
-        self.is_unlisted = m.catalog.is_unlisted
-        self.knows_own_records = m.retention_rules.knows_own_records
-        self.is_cut_off = m.catalog.cutoffs.is_cut_off
-        self.may_publish = m.authorship.may_publish
-        self.dropped_protections = m.authorship.dropped_protections
-        self.is_current_name = m.choice.is_current_name
+        self.catalog_size = m.catalog.__len__
         self.added_root = m.catalog.added_root
+
+        # Whether an artifact has ended.
+        self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
+        self.is_unlisted = m.catalog.is_unlisted  # the same as a bool, given only a key
+        self.is_cut_off = m.catalog.cutoffs.is_cut_off  # ended by a rotation of checkpoints
+        self.is_current_name = m.choice.is_current_name
         self.is_beyond_count = m.retention_rules.is_beyond_count
+
+        # What this node publishes.
+        self.may_publish = m.authorship.may_publish
+        self.knows_own_records = m.retention_rules.knows_own_records
+        self.dropped_protections = m.authorship.dropped_protections
+        self.is_ours = m.versions.is_ours
+        self.is_overtaken = m.flags.is_overtaken  # a file that is outdated since this disk was restored
+        self.has_other_trainer = m.undo.has_other_trainer
+        self.may_be_overlay = m.guard.may_be_overlay  # a snapshot of only what differs from the live file
+
+        # Which version of a name counts, and belongs in a delivered folder.
+        self.winning_version = m.choice.winning_version
+        self.versions_by_author = m.choice.versions_by_author
+        self.obtainable = m.choice.obtainable
+        self.candidates = m.choice.candidates
+        self.delivery = pointing.delivery  # the version that belongs at a path
+        self.left_out = m.choice.left_out
+        self.sidecars = m.choice.sidecars
+        self.steps = m.catalog.steps
+        self.is_from_present_run = m.choice.is_from_present_run
+
+        # Pointers, such as `latest`, and their targets.
         self.pointers = m.series.pointers
         self.named_paths = m.series.named_paths
-        pointing = Pointing(context, choice=m.choice)
-        self.delivery = pointing.delivery
         self.target_slots = pointing.target_slots
         self.is_target_there = pointing.is_target_there
-        self.sidecars = m.choice.sidecars
-        self.obtainable = m.choice.obtainable
-        self.versions_by_author = m.choice.versions_by_author
-        self.candidates = m.choice.candidates
-        self.winning_version = m.choice.winning_version
-        self.left_out = m.choice.left_out
-        self.is_living = m.choice.is_living
-        self.is_from_present_run = m.choice.is_from_present_run
-        self.in_bucket = m.placement.bucket_evidence
 
-        # Our own copies.
+        # The copies on this node. An artifact's newest one is the visible one.
         self.holds = m.inventory.holds
-        self.inventory_versions = m.inventory.versions
-        self.held = m.versions.claimed_versions
-        self.available = m.inventory.available_chunks
         self.visible = m.versions.visible
         self.all_visible = m.versions.all_visible
-        self.kept = m.versions.kept_older_versions
-        self.predecessors = m.versions.predecessors
-        self.is_covered = m.older_version_repair.has_data_of
-        self.is_ours = m.versions.is_ours
-        self.undo_copies = m.undo.copies
-        self.has_other_trainer = m.undo.has_other_trainer
-        self.trash_records = m.trash.records
-        self.trash_budget = m.trash.budget
-        self.kept_predecessors = m.predecessors.kept_with_reasons
-        self.extraction_candidates = m.extraction.candidates
-        self.has_share = m.eviction.has_share
-        self.is_pinned = m.flags.is_pinned
-        self.is_overtaken = m.flags.is_overtaken
-        self.overwrite_obstacle = m.guard.overwrite_obstacle
-        self.may_be_overlay = m.guard.may_be_overlay
-        self.is_pulled = m.serving.is_pulled
-        self.shared_copy = m.shared_storage.shared_copy  # a file that another node put on our shared disk
-        self.has_shared_copy = m.shared_storage.has_shared_copy
-
-        # Copies in the cluster.
-        self.has_kept_versions = m.replica_map.has_kept_versions
-        self.confirmed_holders = (
-            m.replica_map.holders_of_this_or_later
-        )  # holders of this version or a later one
-        self.is_backup_copy = m.demand.is_backup_copy
-        self.is_safe = m.placement.is_safe
-        self.other_holders = m.guard.other_holders
-        self.is_confirmed = m.drain.is_original_confirmed
-        self.lost = m.lost_versions.lost_count
-        self.unsent_artifacts = m.unsent_versions.unsent_since
-        self.has_receiver = m.unsent_versions.has_receiver
-        self.expects_receiver = m.unsent_versions.expects_receiver
-        self.missing_copies = m.repair.shortage_ages
-        self.longest_shortage = m.repair.longest_shortage
-        self.count_short = m.repair.count_under_replicated
-        self.artifact_view = views.artifact_view
-        self.artifacts = views.artifacts
-        self.receipt = views.receipt
-        self.is_readable_here = views.is_readable_here
-        self.catalog_size = m.catalog.__len__
-        self.has_more_under_way = m.unsent_versions.has_more_under_way
+        self.held = m.versions.claimed_versions
+        self.available = m.inventory.available_chunks
+        self.inventory_versions = m.inventory.versions
         self.inventory_databases = m.inventory.databases
         self.inventory_count = m.inventory.count
         self.bytes_by_kind = m.inventory.bytes_by_kind
-        self.find = search.find
+        self.is_readable_here = views.is_readable_here
+        self.shared_copy = m.shared_storage.shared_copy  # a file that another node put on our shared disk
+        self.has_shared_copy = m.shared_storage.has_shared_copy
+
+        # Why a copy stays on this node.
+        self.is_pinned = m.flags.is_pinned
+        self.is_pulled = m.serving.is_pulled
+        self.is_backup_copy = m.demand.is_backup_copy
+        self.has_share = m.eviction.has_share
+        self.overwrite_obstacle = m.guard.overwrite_obstacle
+
+        # Older versions on this node. A predecessor has data that the next version may lack.
+        self.kept = m.versions.kept_older_versions
+        self.predecessors = m.versions.predecessors
+        self.kept_predecessors = m.predecessors.kept_with_reasons
+        self.extraction_candidates = m.extraction.candidates
+        self.is_covered = m.older_version_repair.has_data_of
+        self.undo_copies = m.undo.copies
+        self.trash_records = m.trash.records
+        self.trash_budget = m.trash.budget
+
+        # Copies on other nodes.
+        self.confirmed_holders = m.replica_map.holders_of_this_or_later
+        self.other_holders = m.guard.other_holders
+        self.receipt = views.receipt
+        self.has_kept_versions = m.replica_map.has_kept_versions
+        self.is_safe = m.placement.is_safe  # has enough copies to replace something else
+        self.is_confirmed = m.drain.is_original_confirmed
+
+        # Artifacts with too few copies.
+        self.lost = m.lost_versions.lost_count
+        self.missing_copies = m.repair.shortage_ages
+        self.longest_shortage = m.repair.longest_shortage
+        self.count_short = m.repair.count_under_replicated
+
+        # Our versions that have yet to reach another node.
+        self.unsent_artifacts = m.unsent_versions.unsent_since
+        self.has_more_under_way = m.unsent_versions.has_more_under_way
+        self.has_receiver = m.unsent_versions.has_receiver
+        self.expects_receiver = m.unsent_versions.expects_receiver
 
         # The bucket.
+        self.in_bucket = m.placement.bucket_evidence
         self.bucket_view = m.bucket.view
         self.is_bucket_loading = m.bucket.is_loading
         self.first_read_warning = m.bucket.first_read_warning
 
-        # Policy.
+        # Policy: what a node wants, and how ours spreads its versions.
         self.wanting = m.wants.our_verdict
-        self.awaits = m.wants.wants_now_or_later
         self.wanting_of = m.wants.verdict_for
-        self.reader_of = m.rules.reader_of
+        self.awaits = m.wants.wants_now_or_later
         self.full_quotas = m.quotas.full_accounts
         self.plan = m.rules.plan
-        self.facts = m.rules.facts
-        self.explain = explainer.explain
-        self.held_back = explainer.held_back
-        self.why_not_here = explainer.why_not_here
-        self.stall_cause = explainer.stall_cause
+        self.facts = m.rules.facts  # the metadata that we advertise
 
-        # Transfers.
-        self.arrears = Arrears(context, wanters=m.audience.wanters)
+        # Downloads.
         self.pulls = m.transfer.pulls
+        self.transfers = views.transfers
+        self.flowing = m.transfer.progress.flowing
         self.is_small_download = m.transfer.is_small
         self.awaits_disk = m.transfer.progress.awaits_disk
         self.refused_downloads = m.transfer.progress.refused
-        self.transfers = views.transfers
-        self.uploads = views.uploads
-        self.flowing = m.transfer.progress.flowing
         self.bytes_in_flight = m.transfer.scheduler.bytes_in_flight
         self.first_waiting = waiting.first
         self.waiting_count = waiting.count
+        self.arrears = Arrears(context, wanters=m.audience.wanters)
+
+        # Uploads, bandwidth limits and routes.
+        self.uploads = views.uploads
         self.backlog = m.serving.backlog
         self.may_receive = m.transfer.scheduler.may_receive
         self.may_send = m.serving.may_send
         self.budget_spent_until = m.serving.account.spent_until
+        self.breaker_views = views.breaker_views
         self.dial_back_reply = m.reachability.dial_back_reply
+
+        # Listings and explanations for the user.
+        self.artifact_view = views.artifact_view
+        self.artifacts = views.artifacts
+        self.find = search.find
+        self.explain = explainer.explain
+        self.held_back = explainer.held_back
+        self.why_not_here = explainer.why_not_here
+        self.stall_cause = explainer.stall_cause
 
         # Status reports.
         self.reports_awaited = m.reports.awaited
         self.listed_amounts = m.reports.listed.at
         self.last_day_hours = m.reports.last_day.hours
 
-    def catalog_root(self) -> bytes:
-        """Return the digest of the sets that every catalog has; `set_root` gives the others."""
-        return self._m.catalog.root
+    # --- this node ----------------------------------------------------------------------------------
 
-    def concerned_by_retiring(self, name: str) -> list[ArtifactKey] | None:
-        """Return the artifacts of a node or token; None if its retirement may bring back those of others."""
-        catalog = self._m.catalog
-        nodes = catalog.nodes_of(name)
-        if catalog.may_hide_others(set(nodes)):
-            return None
-        keys: list[ArtifactKey] = []
-        for node in nodes:
-            keys += [record.key for record in catalog.authored(node).values()]
-        return keys
+    def rule_settings(self) -> RuleSettings:
+        """Return the rules of node.yaml that are in effect."""
+        return self._m.rules.settings
 
-    def token_end(self, token: str) -> int:
-        """Return the end that is in force for a token's nodes; 0 if no node is known to have used it."""
-        for certificate in self._m.catalog.certificates():
-            if certificate.grant and certificate.grant.token == token:
-                return self.extended(certificate).not_after
-        return 0
+    def is_draining(self) -> bool:
+        """Return whether a drain is running, also that of a stop."""
+        return self._m.placement.draining
+
+    def is_drained(self) -> bool:
+        """Return whether this node has announced that it will not return."""
+        return self._m.rules.is_drained
+
+    def disk(self) -> DiskUse | None:
+        """Return the last disk usage reading; None if there is none."""
+        return self._m.rules.disk
+
+    def replica_bytes(self) -> Counter[str]:
+        """Return the size of our copies of other nodes' artifacts, by kind."""
+        return self.bytes_by_kind() - self._m.inventory.bytes_of(self._m.name)
+
+    def trash_bytes(self) -> int:
+        """Return the size of the trash. Thread-safe."""
+        return self._m.trash.size
+
+    def pins(self) -> list[ArtifactKey]:
+        """Return the artifacts that are pinned on this node."""
+        return [key for key, _ in self._m.flags.entries_of(PINNED)]
+
+    # --- members ------------------------------------------------------------------------------------
 
     def contacts(self) -> Contacts:
         """Return from whom this node has learned what exists, since the start."""
@@ -272,41 +303,85 @@ class Queries(MemberQueries):
         """Return whether every seed and every remembered member was dialled in vain."""
         return self._m.membership.seeds_failed() and self._m.remembered.all_failed()
 
-    def is_drained(self) -> bool:
-        """Return whether this node has announced that it will not return."""
-        return self._m.rules.is_drained
+    def long_gone(self, now: float) -> set[str]:
+        """Return the members that died or left over an hour ago. Refused ones wait for their upgrade."""
+        gone_since = self._m.membership.gone_since
+        names = {member.name for member in self.members() if gone_since(member.peer) + _LONG_GONE < now}
+        return names - {member.name for member in self.refused()}
 
-    def is_draining(self) -> bool:
-        """Return whether a drain is running, also that of a stop."""
-        return self._m.placement.draining
+    def token_end(self, token: str) -> int:
+        """Return when a token's nodes expire, in Unix seconds; 0 if no node is known to have used it."""
+        for certificate in self._m.catalog.certificates():
+            if certificate.grant and certificate.grant.token == token:
+                return self.extended(certificate).not_after
+        return 0
 
-    def fallbacks(self) -> Mapping[ArtifactKey, Record | None]:
-        """Return the artifacts whose newest version is lost, each with the version that survives, if any."""
-        return self._m.placement.fallbacks
+    def all_members_take_empty_models(self) -> bool:
+        """Return whether no living member would refuse an empty file of that kind, as 0.6.0 does."""
+        return self._all_living_members_have(EMPTY)
 
-    def rule_settings(self) -> RuleSettings:
-        """Return the rules of node.yaml that are in effect."""
-        return self._m.rules.settings
+    def all_members_take_symlinks(self) -> bool:
+        """Return whether no living member would deliver a symlink as a text file, as 0.7.0 does."""
+        return self._all_living_members_have(SYMLINKS)
 
-    def disk(self) -> DiskUse | None:
-        """Return the last disk usage reading; None if there is none."""
-        return self._m.rules.disk
+    def all_members_take_any_games_name(self) -> bool:
+        """Return whether no living member would refuse games for their suffix, as 0.6.0 does."""
+        return self._all_living_members_have(FORMATS)
 
-    def replica_bytes(self) -> Counter[str]:
-        """Return the size of our copies of other nodes' artifacts, by kind."""
-        return self.bytes_by_kind() - self._m.inventory.bytes_of(self._m.name)
+    def _all_living_members_have(self, ability: str) -> bool:
+        return all(ability in member.facts.abilities for member in self.members() if member.is_live)
 
-    def trash_bytes(self) -> int:
-        """Return the size of the trash. Thread-safe."""
-        return self._m.trash.size
+    # --- the catalog --------------------------------------------------------------------------------
 
-    def pins(self) -> list[ArtifactKey]:
-        """Return the artifacts that are pinned on this node."""
-        return [key for key, _ in self._m.flags.entries_of(PINNED)]
+    def catalog_root(self) -> bytes:
+        """Return the digest of the sets that every catalog has; `added_root` gives the others."""
+        return self._m.catalog.root
 
     def winning_version_at(self, slot: Slot) -> Record | None:
         """Return the version that counts for a name, which `wait` aims at."""
         return self._m.choice.winning_version(self._m.choice.listed(slot))
+
+    def concerned_by_retiring(self, name: str) -> list[ArtifactKey] | None:
+        """Return the artifacts to check again after a node or token was retired, or `_ANY_ARTIFACT` (None).
+
+        Usually those are its own. But a trainer's rotation or rename may have hidden other authors' versions,
+        which now count again.
+        """
+        catalog = self._m.catalog
+        nodes = catalog.nodes_of(name)
+        if catalog.may_hide_others(set(nodes)):
+            return _ANY_ARTIFACT
+        keys: list[ArtifactKey] = []
+        for node in nodes:
+            keys += [record.key for record in catalog.authored(node).values()]
+        return keys
+
+    def is_ending_names(self) -> bool:
+        """Return whether a record that ends a name may still await its signature, gossip or upload."""
+        m = self._m
+        return m.authorship.is_signing() or m.rumors.has_unsent_end() or m.bucket.uploads.is_ending()
+
+    def is_of_earlier_folder(self, record: Record) -> bool:
+        """Return whether a version has our name, but its file was never published from this data folder."""
+        m = self._m
+        if record.origin != m.name:
+            return False
+        # Signing new terms for such a version, as for a pin, gives it our store id.
+        is_amended = m.flags.is_detached(record.key) and m.catalog.get(record.key) == record
+        return is_amended or not m.versions.is_ours(record)
+
+    def is_restorable(self, key: ArtifactKey) -> bool:
+        """Return whether this is an expired artifact of ours, which a pin brings back from its file."""
+        newest = self.record(key)
+        if key.origin != self._m.name or newest is None:
+            return False
+        return self.unlisted(newest) is Unlisted.EXPIRED
+
+    # --- copies in the cluster ----------------------------------------------------------------------
+
+    def is_held_elsewhere(self, record: Record) -> bool:
+        """Return whether a staying member or the bucket is known to have this version's data."""
+        return bool(self._m.guard.other_holders(record) or self._m.placement.bucket_evidence(record))
 
     def can_be_left(self, record: Record) -> bool:
         """Return whether the bucket has a version, or a staying member that is linked and not suspected."""
@@ -326,45 +401,15 @@ class Queries(MemberQueries):
             return []
         return sorted(set.intersection(*holder_sets))
 
-    def all_members_take_empty_models(self) -> bool:
-        """Return whether no living member would refuse an empty file of that kind, as 0.6.0 does."""
-        return self._all_living_members_have(EMPTY)
-
-    def all_members_take_symlinks(self) -> bool:
-        """Return whether no living member would deliver a symlink as a text file, as 0.7.0 does."""
-        return self._all_living_members_have(SYMLINKS)
-
-    def all_members_take_any_games_name(self) -> bool:
-        """Return whether no living member would refuse games for their suffix, as 0.6.0 does."""
-        return self._all_living_members_have(FORMATS)
-
-    def _all_living_members_have(self, ability: str) -> bool:
-        return all(ability in member.facts.abilities for member in self.members() if member.is_live)
-
-    def is_ending_names(self) -> bool:
-        """Return whether ends may be on their way: being signed, not yet announced, or being uploaded."""
-        m = self._m
-        return m.authorship.is_signing() or m.rumors.has_unsent_end() or m.bucket.uploads.is_ending()
-
-    def is_held_elsewhere(self, record: Record) -> bool:
-        """Return whether a staying member or the bucket is known to have this version's data."""
-        return bool(self._m.guard.other_holders(record) or self._m.placement.bucket_evidence(record))
-
-    def is_lost(self, record: Record) -> bool:
-        """Return whether no living member has a version, and the bucket, even a failing one, lists none."""
-        return self.winning_version([record]) is None and not self._m.placement.bucket_evidence(record)
-
-    def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
-        """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
-        return offload.plan(self._m, key, copies, force)
-
     def earlier_files_elsewhere(self, key: ArtifactKey) -> set[bytes]:
         """Return the entries of the versions from before a name was begun again, which only others hold."""
         m = self._m
         newest = m.catalog.get(key)
         if newest is None:
             return set()
-        earlier_sequences = range(newest.life.since + 1, epoch_start(newest))
+        first_valid_sequence = newest.life.since + 1  # Earlier versions were withdrawn, or have expired.
+        first_of_present_file = epoch_start(newest)
+        earlier_sequences = range(first_valid_sequence, first_of_present_file)
         held_by_others: set[bytes] = set()
         for entry, holders in m.replica_map.versions_of(key.hash).items():
             sequence, _root = version_of(entry)
@@ -373,21 +418,47 @@ class Queries(MemberQueries):
         held_here = [entry_of(record) for record in m.versions.claimed_versions(key)]
         return held_by_others.difference(held_here)
 
-    def is_of_earlier_folder(self, record: Record) -> bool:
-        """Return whether a version has our name, but its file was never published from this data folder."""
-        m = self._m
-        if record.origin != m.name:
-            return False
-        # Signing new terms for such a version, as for a pin, gives it our store id.
-        is_amended = m.flags.is_detached(record.key) and m.catalog.get(record.key) == record
-        return is_amended or not m.versions.is_ours(record)
+    def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
+        """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
+        return offload.plan(self._m, key, copies, force)
 
-    def is_restorable(self, key: ArtifactKey) -> bool:
-        """Return whether this is an expired artifact of ours, which a pin brings back from its file."""
-        newest = self.record(key)
-        if key.origin != self._m.name or newest is None:
-            return False
-        return self.unlisted(newest) is Unlisted.EXPIRED
+    def is_lost(self, record: Record) -> bool:
+        """Return whether no living member has a version, and the bucket, even a failing one, lists none."""
+        return self.winning_version([record]) is None and not self._m.placement.bucket_evidence(record)
+
+    def fallbacks(self) -> Mapping[ArtifactKey, Record | None]:
+        """Return the artifacts whose newest version is lost, each with the version that survives, if any."""
+        return self._m.placement.fallbacks
+
+    def below_copies(self, now: float) -> list[Short]:
+        """Return the under-replicated versions that this peer repairs, the most endangered first."""
+        return [*self._m.repair.under_replicated(now), *self._m.older_version_repair.under_replicated()]
+
+    def shortage(self, now: float) -> Shortage:
+        """Return a summary of `below_copies`, which is cheap even if every artifact lacks a copy."""
+        of_newest = self._m.repair.shortage(now)
+        older_versions = self._m.older_version_repair.under_replicated()
+        ages = [of_newest.oldest, *(short.age for short in older_versions)]
+        worst = [*of_newest.worst, *older_versions]
+        return Shortage(of_newest.artifacts + len(older_versions), max(ages), worst[:MAX_WORST])
+
+    # --- progress and problems ----------------------------------------------------------------------
+
+    def missing(self) -> int:
+        """Return how many wanted versions are not complete here."""
+        return self._m.transfer.progress.missing() + self._m.older_version_repair.queued_count()
+
+    def pending_offers(self) -> int:
+        """Return how many offers wait for nodes that are offline."""
+        return len(self._m.pending_offers)
+
+    def sync_progress(self, ticket: int) -> SyncProgress | None:
+        """Return the progress of a sync, or None if it has ended."""
+        return self._m.requests.progress(ticket, self._views.arrived)
+
+    def overview(self, now: float) -> Overview:
+        """Return the state of the cluster, from the latest status reports."""
+        return overview(self.recent_members(now), self._m.reports, now)
 
     def problems(self, now: float) -> list[Problem]:
         """Return the problems that the state machines know of."""
@@ -422,40 +493,6 @@ class Queries(MemberQueries):
             if certificate is not None and certificate.grant:
                 tokens.add(certificate.grant.token)
         return tokens
-
-    def shortage(self, now: float) -> Shortage:
-        """Return a summary of `below_copies`, which is cheap even if every artifact lacks a copy."""
-        of_newest = self._m.repair.shortage(now)
-        older_versions = self._m.older_version_repair.under_replicated()
-        ages = [of_newest.oldest, *(short.age for short in older_versions)]
-        worst = [*of_newest.worst, *older_versions]
-        return Shortage(of_newest.artifacts + len(older_versions), max(ages), worst[:MAX_WORST])
-
-    def below_copies(self, now: float) -> list[Short]:
-        """Return the under-replicated versions that this peer repairs, the most endangered first."""
-        return [*self._m.repair.under_replicated(now), *self._m.older_version_repair.under_replicated()]
-
-    def missing(self) -> int:
-        """Return how many wanted versions are not complete here."""
-        return self._m.transfer.progress.missing() + self._m.older_version_repair.queued_count()
-
-    def pending_offers(self) -> int:
-        """Return how many offers wait for nodes that are offline."""
-        return len(self._m.pending_offers)
-
-    def sync_progress(self, ticket: int) -> SyncProgress | None:
-        """Return the progress of a sync, or None if it has ended."""
-        return self._m.requests.progress(ticket, self._views.arrived)
-
-    def long_gone(self, now: float) -> set[str]:
-        """Return the members that died or left over an hour ago. Refused ones wait for their upgrade."""
-        gone_since = self._m.membership.gone_since
-        names = {member.name for member in self.members() if gone_since(member.peer) + _LONG_GONE < now}
-        return names - {member.name for member in self.refused()}
-
-    def overview(self, now: float) -> Overview:
-        """Return the state of the cluster, from the latest status reports."""
-        return overview(self.recent_members(now), self._m.reports, now)
 
     # --- links and relays -------------------------------------------------------------------------
 

@@ -15,12 +15,13 @@ from ringgossip.protocol.requests.tasks import Tasks
 class Scope(IntEnum):
     """A set of state machines; each scope includes the ones before it."""
 
-    MEMBERSHIP = 0  # never cached, so this is also the scope of inputs that move no deadline
+    MEMBERSHIP = 0  # the failure detector, whose deadline is never cached
     TRANSFERS = 1  # the state machines that chunk traffic affects
     ALL = 2
 
 
 MEMBERSHIP, TRANSFERS, ALL = Scope
+NOTHING_CACHED = MEMBERSHIP  # the scope of an input that moves no cached deadline
 
 
 class Schedule:
@@ -57,7 +58,7 @@ class Schedule:
 
     def touch(self, scope: Scope) -> None:
         """Note that the deadlines in `scope` may have moved."""
-        if scope is MEMBERSHIP:
+        if scope is NOTHING_CACHED:
             return
         self._due = None
         if scope is ALL:

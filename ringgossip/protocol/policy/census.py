@@ -13,14 +13,10 @@ If no holder would be outside the origin's zone, one lasting node outside it is 
 
 Members may *release* a version that they would otherwise want, because it is outranked (`ranking.py`) or
 beyond their `keep:`. The same ranking then says which of them stay its *keepers*: see `Census.of_keepers`.
-
-Source: Schindelhauer and Schomaker 2005, "Weighted distributed hash tables" (the logarithmic method).
 """
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import lru_cache
-from math import log
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.frozen import frozen
@@ -32,10 +28,10 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.eligibility import CODES, Candidate, No, Verdict, may_receive
+from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.policy.weights import holder_worth
 
-_MASK = 2**64 - 1
-_MAX_CHOSEN = 256  # artifacts whose ranking is cached
+_MAX_RANKED = 256  # artifacts whose ranking is cached
 _MAX_NARROWED = 64  # combinations of matching filters whose census is cached
 
 Incumbents = tuple[tuple[PeerId, int], ...]  # the holders of an artifact, each with its highest sequence
@@ -120,28 +116,6 @@ def wanted_by_filter(name: str, matched: Filter) -> Wanted:
     return Wanted("role", f"{name}: its `want:` or `deliver:` names {matched}")
 
 
-def rendezvous(key: bytes, peer: PeerId, weight: float) -> float:
-    """Return the rendezvous score of `peer` for an artifact; the highest score wins.
-
-    The chance of winning is proportional to `weight`. `key` and the peer id are already hashes, so mixing 64
-    bits of each is enough, and 40 times faster than hashing them again. Two machines whose logarithms differ
-    in the last bit disagree about one artifact in 10^15, at the cost of one extra copy.
-    """
-    return -weight / _draw(key, peer)
-
-
-@lru_cache(maxsize=4096)  # the same few pairs are scored repeatedly
-def _draw(key: bytes, peer: PeerId) -> float:
-    """Return the logarithm of a pseudorandom number in (0, 1) derived from `key` and `peer`."""
-    mixed = (int.from_bytes(key[:8], "big") ^ int.from_bytes(peer[:8], "big")) & _MASK
-    # The splitmix64 finalizer (Steele, Lea, Flood 2014), twice: one round leaves similar inputs correlated.
-    for _ in range(2):
-        mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
-        mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & _MASK
-        mixed = ((mixed ^ (mixed >> 31)) + 0x9E3779B97F4A7C15) & _MASK
-    return log((mixed + 0.5) / 2**64)
-
-
 def _group_by_filters(members: Iterable[Candidate], kind: str) -> dict[tuple[Filter, ...], list[PeerId]]:
     """Group the members that want only a part of a kind by their filters. Many have the same."""
     groups: dict[tuple[Filter, ...], list[PeerId]] = {}
@@ -200,14 +174,16 @@ class Census:
         self.kind = kind
         self.copies = copies
         self.releasing = releasing
-        self._matched = dict(matched)
-        self._barred = dict(barred)
+        self._matched_filters = dict(matched)
+        self._read_refusals = dict(barred)
         self._members = {member.peer: member for member in members}
         # Sort, so that the result does not depend on the order in which members joined.
         everyone = sorted(self._members.values(), key=lambda member: member.peer)
         self._by_name = {member.name: member for member in everyone}
         eligible = [
-            member for member in everyone if may_receive(member, kind) and member.peer not in self._barred
+            member
+            for member in everyone
+            if may_receive(member, kind) and member.peer not in self._read_refusals
         ]
         self._takers = [member for member in eligible if self._takes(member)]
         self._peers_by_filters = _group_by_filters(eligible, kind)
@@ -253,11 +229,11 @@ class Census:
         self._narrowed: dict[object, Census] = {}  # cache of `for_version` and `of_keepers`
         self._ranked: dict[bytes, list[Candidate]] = {}  # cache of `_backups_by_hash`, by key hash
         # Cache of the verdict for each member whose role wants this kind; it holds for every artifact.
-        self._by_role: dict[PeerId, Wanted] = {}
+        self._role_verdicts: dict[PeerId, Wanted] = {}
 
     def _takes(self, member: Candidate) -> bool:
         """Return whether a member wants these artifacts for itself, without being chosen or asked."""
-        is_selected = member.peer in self._matched or self.kind in wanted_kinds(member)
+        is_selected = member.peer in self._matched_filters or self.kind in wanted_kinds(member)
         return is_selected and member.peer not in self.releasing
 
     def for_version(self, record: Record) -> "Census":
@@ -298,8 +274,8 @@ class Census:
         if not releasing:
             return self
         if releasing not in self._narrowed:
-            matched = self._matched.items()
-            barred = self._barred.items()
+            matched = self._matched_filters.items()
+            barred = self._read_refusals.items()
             census = Census(self.kind, self.members(), max(1, self.copies), matched, barred, releasing)
             put_newest(self._narrowed, releasing, census, _MAX_NARROWED)
         return self._narrowed[releasing]
@@ -443,7 +419,7 @@ class Census:
         if key not in self._ranked:
             scores = [(rendezvous(key, peer, weight), peer) for peer, weight in self._backup_weights.items()]
             ranked = [self._members[peer] for _, peer in sorted(scores, reverse=True)]
-            put_newest(self._ranked, key, ranked, _MAX_CHOSEN)
+            put_newest(self._ranked, key, ranked, _MAX_RANKED)
         return self._ranked[key]
 
     def is_confined(self, zone: str) -> bool:
@@ -456,15 +432,15 @@ class Census:
         """Return all peers that should pull the artifact: one per shared disk, and never the origin."""
         author = self._by_name.get(origin)
         author_group = None if author is None else author.storage_group
-        pullers = []
+        downloaders = []
         for taker in self._takers:
             if taker.name == origin:
                 continue
             if author_group is not None and taker.storage_group == author_group:
                 continue  # It reads the author's disk.
-            if self._puller(taker, key) is taker:
-                pullers.append(taker)
-        return [*pullers, *self.chosen_backups(key, origin, incumbents, awaited)]
+            if self._downloader_for(taker, key) is taker:
+                downloaders.append(taker)
+        return [*downloaders, *self.chosen_backups(key, origin, incumbents, awaited)]
 
     def verdict_for(
         self,
@@ -477,7 +453,7 @@ class Census:
     ) -> Wanted | Verdict:
         """Return why member `me` wants an artifact, or why not. `asked`: it was requested there."""
         member = self._members[me]
-        read_refusal = self._barred.get(me)
+        read_refusal = self._read_refusals.get(me)
         if read_refusal and member.name != origin:
             return No(read_refusal, f"{member.name}: {CODES[read_refusal]}")
         verdict = may_receive(member, self.kind)
@@ -491,30 +467,30 @@ class Census:
         if asked:
             return Wanted("asked", f"{member.name} was asked to get it, by a user there or another peer")
         if self._takes(member):
-            return self._wanting_as_taker(member, key)
-        return self._wanting_as_backup(member, key, origin, incumbents, awaited)
+            return self._verdict_as_taker(member, key)
+        return self._verdict_as_backup(member, key, origin, incumbents, awaited)
 
-    def _wanting_as_taker(self, taker: Candidate, key: bytes) -> Wanted | Verdict:
+    def _verdict_as_taker(self, taker: Candidate, key: bytes) -> Wanted | Verdict:
         """Return the verdict for a member whose role or filters select the artifact."""
-        puller = self._puller(taker, key)
-        if puller is not taker:
-            return No("storage_group", f"{puller.name} pulls it to the disk that {taker.name} shares")
-        if taker.peer in self._matched:
-            return wanted_by_filter(taker.name, self._matched[taker.peer])
-        if taker.peer not in self._by_role:
-            self._by_role[taker.peer] = Wanted("role", f"{taker.name}: {_why_taken(taker)} {self.kind}")
-        return self._by_role[taker.peer]
+        downloader = self._downloader_for(taker, key)
+        if downloader is not taker:
+            return No("storage_group", f"{downloader.name} pulls it to the disk that {taker.name} shares")
+        if taker.peer in self._matched_filters:
+            return wanted_by_filter(taker.name, self._matched_filters[taker.peer])
+        if taker.peer not in self._role_verdicts:
+            self._role_verdicts[taker.peer] = Wanted("role", f"{taker.name}: {_why_taken(taker)} {self.kind}")
+        return self._role_verdicts[taker.peer]
 
-    def _wanting_as_backup(
+    def _verdict_as_backup(
         self, member: Candidate, key: bytes, origin: str, incumbents: Incumbents, awaited: Sequence[PeerId]
     ) -> Wanted | Verdict:
         """Return the verdict for a member that wants the artifact only if it was chosen to hold a copy."""
         holders = self.holders(key, origin, incumbents, awaited)
-        puller = next((holder for holder in holders if holder.place == member.place), None)
-        if puller is None:
+        downloader = next((holder for holder in holders if holder.place == member.place), None)
+        if downloader is None:
             return No("not_wanted", f"{self._why_not_taken(member)}, and {self._why_not_chosen(holders)}")
-        if puller is not member:
-            return No("storage_group", f"{puller.name} pulls it to the disk that {member.name} shares")
+        if downloader is not member:
+            return No("storage_group", f"{downloader.name} pulls it to the disk that {member.name} shares")
         copy_text = self._copy_text(member, key, origin, incumbents, awaited)
         return Wanted("holder", f"{member.name} was chosen to hold {copy_text}")
 
@@ -551,7 +527,7 @@ class Census:
             return "no copies are wanted"
         return "no node may hold the copies that are wanted"
 
-    def _puller(self, taker: Candidate, key: bytes) -> Candidate:
+    def _downloader_for(self, taker: Candidate, key: bytes) -> Candidate:
         """Return the member that pulls to a taker's disk. In a storage group, the hash spreads that load."""
         if taker.storage_group is None:
             return taker

@@ -69,14 +69,14 @@ class Members:
             cached_member, cached_candidate = self._candidates[peer]
             if cached_member is member:
                 return cached_candidate
-        candidate = self._read_meta(member)
+        candidate = self._candidate_from_metadata(member)
         self._candidates[peer] = member, candidate
         if len(self._candidates) > _MAX_CANDIDATES:
             oldest = next(iter(self._candidates))
             del self._candidates[oldest]
         return candidate
 
-    def _read_meta(self, member: Member) -> Candidate:
+    def _candidate_from_metadata(self, member: Member) -> Candidate:
         """Build a `Candidate` from a member's metadata.
 
         `facts.abilities` is a set of words that the member advertises, such as `leaving` or `ranks:models`.
@@ -153,7 +153,10 @@ class Members:
         return reader.refusal(record.kind, record.name)
 
     def may_name_bases(self, peer: PeerId, record: Record) -> bool:
-        """Return whether our requests to a member may carry hashes of delta bases, which identify data."""
+        """Return whether we may ask a member to send a version as deltas against chunks that we have.
+
+        Such a request carries the hashes of those chunks, which could identify data that it may not read.
+        """
         reader = self.reader(peer)
         return reader is None or reader.may_use_deltas(record.kind, record.origin)
 
@@ -180,7 +183,7 @@ class Members:
         return member is not None and COMPRESSION in member.facts.abilities
 
     def accepts_planes(self, peer: PeerId) -> bool:
-        """Return whether this member decodes chunks that are sent as byte planes."""
+        """Return whether a member decodes chunks whose bytes were regrouped so that they compress better."""
         member = self._member(peer)
         return member is not None and PLANES in member.facts.abilities
 

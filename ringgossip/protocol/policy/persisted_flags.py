@@ -18,7 +18,7 @@ ASKED = "asked"
 EVICTED = "evicted"
 EXPECTED = "expected"  # requested before it was published; an empty origin matches any origin
 PRIORITY = "priority"  # of a request; stored as `_priority_as_number`
-PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
+PINNED = "pinned"  # exempt from expiry and `keep:` on this node
 DETACHED = "offloaded"  # a version of ours whose file is not here: offloaded, or lost with a disk
 OVERTAKEN = "overtaken"  # what this disk published before it was restored; stored as a prefix of the root
 
@@ -29,14 +29,17 @@ _MAX_ENTRIES = 200_000
 _MAX_EVICTED = 2_000_000
 _MAX_REPLACED = 10_000  # a week of one save a minute
 
+_DELETE_ROW = 0  # Storing this number deletes a flag's row, so all real values are positive.
+_IS_SET = 1  # the value of a flag that needs no number
+
 
 def _root_as_number(root: bytes) -> int:
-    """Return a prefix of a root as a flag's value. It must fit an SQLite integer, and 0 deletes the row."""
+    """Return a prefix of a root as a flag's value, which must be positive and fit an SQLite integer."""
     return int.from_bytes(root[:7], "big") + 1
 
 
 def _priority_as_number(priority: str) -> int:
-    """Return a priority as a flag's value. These begin at 1, because 0 deletes the row."""
+    """Return a priority as a flag's value, which must be positive."""
     return PRIORITIES.index(priority) + 1
 
 
@@ -54,9 +57,9 @@ class PersistedFlags:
         }
         rows = list(restored)
         self._replaced = replaced_models(rows)  # `_content_digest` -> serial number, oldest first
-        for key, flag, sequence in rows:
+        for key, flag, number in rows:
             if flag in self._tables:
-                self._tables[flag][key] = sequence
+                self._tables[flag][key] = number
 
     def entries_of(self, flag: str) -> list[tuple[ArtifactKey, int]]:
         """Return every artifact that has this flag, with its number."""
@@ -73,7 +76,7 @@ class PersistedFlags:
     def pin(self, key: ArtifactKey, pinned: bool) -> list[Effect | Notice]:
         """Set or clear a pin."""
         if pinned:
-            return self._put(PINNED, key, 1)
+            return self._put(PINNED, key, _IS_SET)
         return self._forget(PINNED, key)
 
     def is_detached(self, key: ArtifactKey) -> bool:
@@ -81,10 +84,12 @@ class PersistedFlags:
         return key in self._tables[DETACHED]
 
     def detach(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
-        """Record that the file of this version is not here; with 0, that another has taken its name."""
-        if sequence == 0:
-            return self._forget(DETACHED, key)
+        """Record that the file of this version is not here."""
         return self._put(DETACHED, key, sequence)
+
+    def forget_detached(self, key: ArtifactKey) -> list[Effect | Notice]:
+        """Record that another file has taken the name of the one that was not here."""
+        return self._forget(DETACHED, key)
 
     def mark_overtaken(self, key: ArtifactKey, root: bytes) -> list[Effect | Notice]:
         """Record that this node has published a later version than the file with `root` on this disk."""
@@ -115,7 +120,7 @@ class PersistedFlags:
         if len(self._replaced) > _MAX_REPLACED:
             oldest = next(iter(self._replaced))
             del self._replaced[oldest]
-            out.append(store_replaced_model(oldest, 0))  # 0 deletes the row.
+            out.append(store_replaced_model(oldest, _DELETE_ROW))
         return out
 
     def was_replaced(self, key: ArtifactKey, root: bytes) -> bool:
@@ -199,4 +204,4 @@ class PersistedFlags:
         if key not in table:
             return []
         del table[key]
-        return [Remember(key, flag, 0)]  # 0 deletes the row.
+        return [Remember(key, flag, _DELETE_ROW)]

@@ -134,9 +134,8 @@ class Quotas:
         self._charge(record, charge_of(record))
         download = self._downloads.get(record.key)
         if download is not None and download.record.sequence <= record.sequence:
-            self.refund_download(
-                record.key
-            )  # The store deletes the partial files of earlier versions itself.
+            # The store deletes the partial files of earlier versions itself.
+            self.refund_download(record.key)
 
     def _growth(self, record: Record) -> int:
         """Return the bytes that a version adds: its charge, less that of the versions that it replaces."""
@@ -208,10 +207,11 @@ class Quotas:
         # Of the other versions' partial files, the latest stays: this download may reuse its chunks.
         other_roots = [root for root in partial_roots if root != record.root]
         earlier_root = other_roots[0] if other_roots else b""
+        roots_to_delete = other_roots[1:]
         growth = self._growth(record)
         self._downloads[record.key] = _Download(record, growth, earlier_root)
         self._charge(record, growth)
-        return other_roots[1:]
+        return roots_to_delete
 
     def refund_download(self, key: ArtifactKey) -> list[bytes]:
         """Refund an artifact's download; return the roots of its partial files, the latest first."""
@@ -260,7 +260,7 @@ class Quotas:
         """Remove and return those of one account's waiting versions that fit into its room together."""
         room = self._limit_of(account, waiting) - self._used.get(account, 0)
         if room == waiting.insufficient_room:
-            return []
+            return []  # The last check found that none of them fits into this room.
         fitting = []
         for record in list(waiting.records.values()):
             already_charged = self._download_charge(account, record.key)

@@ -19,7 +19,8 @@ class RescanQueue:
     """Collects the records to judge, and hands them out in batches."""
 
     def __init__(self, timing: ReplicaSettings, now: float) -> None:
-        self.settled_at = now + timing.first_choice  # From then on, membership counts as stable.
+        initial_wait_for_members = timing.first_choice
+        self.settled_at = now + initial_wait_for_members  # From then on, membership counts as stable.
         self.due = self.settled_at  # of the next batch
         self.covers_all = True  # whether every record must be judged again
         self.changed_members: dict[PeerId, None] = {}  # otherwise, the records that concern these

@@ -48,12 +48,10 @@ from ringgossip.protocol.policy.eligibility import (
     refusals,
 )
 from ringgossip.protocol.policy.members import Members
+from ringgossip.protocol.policy.push_plans import plan_for
 from ringgossip.protocol.policy.ranking import RANKED_KINDS, Ranking
 from ringgossip.protocol.policy.rescan_queue import RescanQueue
-from ringgossip.protocol.policy.weights import (
-    Weighing,
-    plan_for,
-)
+from ringgossip.protocol.policy.weights import Weighing
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan
 
@@ -91,7 +89,7 @@ class Rules:
         self.disk = disk
         self._facts = _with_disk(facts, disk)
         # Not persisted: a user who raises the limits and restarts the peer expects it to receive again.
-        self._disk_stopped = disk_stops(False, disk, settings.disk)
+        self._disk_stopped = disk_stops(stopped=False, disk=disk, rules=settings.disk)
         self._resumes_early_until = -NEVER
         self._myself: Candidate | None = None  # the cache of `myself`
         self._myself_inputs: object = None  # what it was computed from
@@ -248,7 +246,8 @@ class Rules:
     def on_predecessor_removed(self, now: float) -> None:
         """Let the next readings resume receiving below `stop_percent`, not only at `resume_percent`.
 
-        A clean-up's second copy may have stopped a disk that was between the two, and nothing frees more.
+        A player deletes games, and for a while we hold its old database beside the new one. That may stop a
+        disk that was between the two levels. With the old copy gone it is there again, and would not resume.
         """
         self._resumes_early_until = now + _EARLY_RESUME
 
@@ -273,11 +272,14 @@ class Rules:
             return True
         limits = self.settings.disk
         after = self.disk.grown(growth)
-        return not disk_blocks(kind, after, disk_stops(self._disk_stopped, after, limits), limits)
+        would_stop = disk_stops(self._disk_stopped, after, limits)
+        return not disk_blocks(kind, after, would_stop, limits)
 
     def is_crowded(self, growth: int = 0) -> bool:
         """Return whether our disk, with `growth` more bytes, is above the level at which it resumes."""
-        return self.disk is not None and disk_stops(True, self.disk.grown(growth), self.settings.disk)
+        if self.disk is None:
+            return False
+        return disk_stops(stopped=True, disk=self.disk.grown(growth), rules=self.settings.disk)
 
     def takes(self, record: Record) -> bool:
         """Return whether our role, `want:` or filters select a version that is not outranked here."""
@@ -285,7 +287,8 @@ class Rules:
 
     def is_overdue(self, record: Record) -> bool:
         """Return whether a version is listed only because no member confirms our clock."""
-        return 0 < record.expires_at <= self.overdue_until and not self.catalog.unlisted(record)
+        has_expired_by_our_clock = 0 < record.expires_at <= self.overdue_until  # 0: it never expires
+        return has_expired_by_our_clock and not self.catalog.unlisted(record)
 
     def plan(self, kind: str) -> Plan:
         """Return the plan for spreading our publications of this kind."""
@@ -309,7 +312,9 @@ class Rules:
 
     def on_member_up(self, peer: PeerId, now: float) -> None:
         """Handle a member coming up. A return within the grace period changes no placement."""
-        if self._grace_ends.pop(peer, None) is None:
+        if peer in self._grace_ends:
+            del self._grace_ends[peer]
+        else:
             self.on_members_changed(now, peer)
 
     def on_member_down(self, peer: PeerId, left: bool, now: float) -> None:
@@ -385,8 +390,9 @@ class Rules:
     def _for_version(self, census: Census, record: Record, peer: PeerId | None = None) -> Census:
         """Narrow a kind's census to one version; with `peer`, in order to judge that member.
 
-        Metadata says only for which kinds a member ranks. If it wants an outranked version all the same, as
-        its author or by another rule, the others do not count on that copy.
+        Other trainers have saved `best.pth` since this version, so it is outranked. The members that deliver
+        only one author's file then no longer count as wanting it. One of them may want it all the same, as
+        its author or by another rule. Its metadata does not show that, so only its own verdict reflects it.
         """
         census = census.for_version(record)
         if not self.ranking.is_outranked(record):

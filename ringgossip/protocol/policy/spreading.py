@@ -7,9 +7,7 @@ from ringgossip.events import PushRefused
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Choose, Draw, Out, Tell
-from ringgossip.protocol.policy.census import (
-    wanted_kinds,
-)
+from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.policy.eligibility import (
     CODES,
     Candidate,
@@ -17,12 +15,9 @@ from ringgossip.protocol.policy.eligibility import (
     may_push,
     may_receive,
 )
+from ringgossip.protocol.policy.push_plans import is_pushed, push_targets
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.weights import (
-    Turns,
-    is_pushed,
-    push_targets,
-)
+from ringgossip.protocol.policy.weighted_sampling import Turns
 
 _MAX_POOL = 64  # gossip partners are drawn by weight from at most this many members
 _RANDOM_BITS = 24  # drawn for each step of a shuffle
@@ -50,7 +45,7 @@ class Spreading:
         self._choose = choose
         self._push_turns: Turns[PeerId] = Turns()
         self._partner_turns: Turns[PeerId] = Turns()
-        self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
+        self._reported_refusals: dict[tuple[PeerId, str], str] = {}  # the last code, by (peer, kind)
 
     def push_targets(self, record: Record, now: float) -> tuple[list[PeerId], Out]:
         """Return the peers to push a version of ours to, and events for peers that refuse it."""
@@ -83,18 +78,18 @@ class Spreading:
                 continue
             verdict = may_receive(candidate, kind)
             if not isinstance(verdict, No):
-                self._refused[peer, kind] = ""  # Its next refusal is reported again.
+                self._reported_refusals[peer, kind] = ""  # Its next refusal is reported again.
                 continue
-            if verdict.code != self._refused.get((peer, kind), ""):
+            if verdict.code != self._reported_refusals.get((peer, kind), ""):
                 out.append(Tell(PushRefused(candidate.name, kind, verdict.code, verdict.sentence)))
-            self._refused[peer, kind] = verdict.code
+            self._reported_refusals[peer, kind] = verdict.code
         return out
 
     def on_refusal(self, peer: PeerId, kind: str, code: str) -> Out:
         """Handle a peer's refusal of a kind; emit `PushRefused` unless it was already reported."""
         member = self._member(peer)
-        reported_code = self._refused.get((peer, kind), "")
-        self._refused[peer, kind] = code
+        reported_code = self._reported_refusals.get((peer, kind), "")
+        self._reported_refusals[peer, kind] = code
         if member is None or code == reported_code:
             return []
         sentence = f"{member.name}: {CODES.get(code, code)}"

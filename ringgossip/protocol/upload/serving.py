@@ -40,7 +40,7 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy.weights import kind_rank
+from ringgossip.protocol.policy.download_order import kind_rank
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.budget import Account

@@ -34,7 +34,7 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Draw
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy.weights import share_of
+from ringgossip.protocol.policy.download_order import share_of
 from ringgossip.protocol.upload.compression import Line
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
 from ringgossip.protocol.upload.link_speed import LinkSpeed

@@ -97,9 +97,9 @@ def _still_held(m: Machines, records: list[Record]) -> list[Record]:
 def _why_kept(m: Machines, record: Record, cause: Cause) -> str:
     """Return why a copy must stay even if all other holders pledge theirs; empty if it may go."""
     removal = RemoveCopy(record, cause, _REASON, tuple(m.guard.other_holders(record)))
-    despite_force = m.guard.obstacle(replace(removal, cause=Cause.FORCED_GC), m.tasks.now)
-    if despite_force:
-        return obstacle_text(despite_force)
+    obstacle_despite_force = m.guard.obstacle(replace(removal, cause=Cause.FORCED_GC), m.tasks.now)
+    if obstacle_despite_force:
+        return obstacle_text(obstacle_despite_force)
     obstacle = m.guard.obstacle(removal, m.tasks.now)
     if obstacle:
         return f"{obstacle_text(obstacle)}; {FORCE}"

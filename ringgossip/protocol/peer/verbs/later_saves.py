@@ -14,7 +14,7 @@ from ringgossip.content.order import is_mirrored
 from ringgossip.content.record import Record
 from ringgossip.content.saves import is_committed, members_of
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF, is_rollback
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import versions
@@ -75,10 +75,12 @@ def warnings_of(m: Machines, save: list[Record], later: list[Record], deadline: 
     kind = save[0].kind
     saved_at = _time_of(save)
     deadline = min(deadline, m.tasks.now + versions.QUERY_TIMEOUT)
-    history = yield from versions.ended_versions(m, Slot(kind, "", ""), deadline)
+    whole_kind = Slot(kind, ANY_AUTHOR, versions.ANY_NAME)
+    history = yield from versions.ended_versions(m, whole_kind, deadline)
     lines = []
     for record in later[:_MAX_NAMED]:
-        announced = yield from versions.find(m, Slot(kind, "", record.name), deadline, across_ends=True)
+        slot = Slot(kind, ANY_AUTHOR, record.name)
+        announced = yield from versions.find(m, slot, deadline, across_ends=True)
         ended = [version for version in history if version.key.name == record.name]
         warning = _warning(record, versions.merge_listings(kind, announced, ended), saved_at)
         if warning:

@@ -56,7 +56,8 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
     copies = request.copies
     deadline = m.tasks.now + request.timeout
     _require_cluster_keeps_content(m, key, record.life, request.force, request.root)
-    needs_bucket = BUCKET_NAME in plan(m, key, copies, request.force)
+    verifiers = plan(m, key, copies, request.force)
+    needs_bucket = BUCKET_NAME in verifiers
     copies_on_nodes = copies - 1 if needs_bucket else copies
     check = Check(record, copies_on_nodes)
     try:
@@ -72,7 +73,7 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
                 verified.append(Copy(BUCKET, Holder.BUCKET_TRUSTED))
             if are_enough(Purpose.OFFLOAD, verified, target=copies):
                 if KINDS[key.kind].has_games and not m.flags.is_detached(key):
-                    # The next file of this name starts a new epoch.
+                    # The next file of this name will lack these games, so it must not replace them.
                     yield Pause(m.flags.detach(key, record.sequence), now)
                     continue  # The state may have changed during the pause.
                 _require_cluster_keeps_content(m, key, record.life, request.force, request.root)

@@ -16,11 +16,12 @@ from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_l
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import Published, PublishRefused
-from ringgossip.protocol.peer import on_records
+from ringgossip.protocol.peer import on_own_records
 from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.peer.task_tickets import publication_ticket_of
 from ringgossip.protocol.peer.verbs import later_saves, rollback_advice, versions
 from ringgossip.protocol.peer.verbs.wait import slot_of, wait_for_catalog
 from ringgossip.protocol.requests.answers import ArrivalRequest, RollbackRequest, RolledBack
@@ -88,7 +89,8 @@ def _same_content_warnings(m: Machines, replaced: Record) -> tuple[str, ...]:
     names = []
     for other in m.catalog.with_root(replaced.kind, replaced.root):
         is_current = other == m.catalog.latest(other.kind, other.name)
-        has_older_version = other.sequence > other.life.since + 1
+        first_valid_sequence = other.life.since + 1  # Earlier versions were withdrawn, or have expired.
+        has_older_version = other.sequence > first_valid_sequence
         if is_current and has_older_version:
             names.append(other.name)
     names.sort()
@@ -173,7 +175,7 @@ def _refuse_dangling_pointer(m: Machines, target: Record) -> None:
     pointee = target_of(target)
     if pointee is None:
         return
-    listed = m.choice.listed(Slot(pointee.kind, "", pointee.name))
+    listed = m.choice.listed(Slot(pointee.kind, ANY_AUTHOR, pointee.name))
     if any(record.root.hex().startswith(pointee.root) for record in listed):
         return
     if listed:
@@ -204,14 +206,14 @@ def wait_for_content(m: Machines, request: ArrivalRequest) -> Task[tuple[str, ..
     deadline = m.tasks.now + request.timeout
     while m.catalog.get(record.key) == record:
         if versions.is_on_shared_disk(m, record) or record in m.versions.claimed_versions(record.key):
-            break
+            break  # It can be read here.
         if m.placement.current_version(record) != record:
             raise OperationFailed(
                 f"{record.kind} {record.name} was not rolled back: the last copy of the older version was "
                 f"lost before version {record.sequence} was made from it; see `ringgossip versions`"
             )
         if m.fetching.refusal(m.me, record) and m.replica_map.holders(record):
-            break
+            break  # It will never be here, but another node has it.
         if m.tasks.now >= deadline:
             why = m.explainer.why_not_here(record, m.tasks.now)
             return (f"it is published, but not on this node yet: {why.rstrip('.')}",)
@@ -227,7 +229,8 @@ def _find_changed_shards(m: Machines, index: Record, deadline: float) -> Task[li
         return []
     candidates: dict[str, list[Record]] = {}
     for name in shard_names(index.name, save.shards):
-        candidates[name] = yield from versions.find_near(m, Slot(index.kind, "", name), index, deadline)
+        slot = Slot(index.kind, ANY_AUTHOR, name)
+        candidates[name] = yield from versions.find_near(m, slot, index, deadline)
     shards = shards_of(index, lambda shard_name: candidates[shard_name])
     if not shards:
         raise OperationFailed(
@@ -300,9 +303,9 @@ def _publish(
     overrides_file: bool = True,
 ) -> Task[Published]:
     """Publish the content of `target` in place of `current`, and wait until the record is on disk."""
-    # The negative ticket routes the answer to this task.
-    out = on_records.roll_back(
-        m, -ticket, target, current, m.tasks.now, partners, overrides_file=overrides_file
+    publication_ticket = publication_ticket_of(ticket)
+    out = on_own_records.roll_back(
+        m, publication_ticket, target, current, m.tasks.now, partners, overrides_file=overrides_file
     )
     answer: Published | PublishRefused | None = yield Pause(out, deadline, awaits_result=True)
     if answer is None:

@@ -10,7 +10,7 @@ from ringgossip._base.text import command_for, rollback_command
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import versions
 from ringgossip.protocol.requests.tasks import Task
@@ -58,7 +58,7 @@ def _advice_on_name(m: Machines, slot: Slot, sequence: int) -> str:
         return f"give the name without its kind and author: `{command}`"
 
     # The user named the wrong author.
-    if m.choice.records(slot._replace(origin="")):
+    if m.choice.records(slot._replace(origin=ANY_AUTHOR)):
         command = command_for("versions", kind, name)
         return f"{slot.origin} has not published it; `{command}` names its authors"
 

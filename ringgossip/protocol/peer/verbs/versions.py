@@ -14,7 +14,7 @@ from ringgossip.errors import TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs.wait import is_intact, request_download, slot_of, wait_for_catalog
@@ -24,6 +24,7 @@ from ringgossip.protocol.requests.answers import Arrived, HistoryRequest, KeptVe
 from ringgossip.protocol.requests.tasks import Pause, Task
 from ringgossip.wire.messages import HistoryWanted
 
+ANY_NAME: Final = ""  # as the name of a `Slot` in a query about the trash
 QUERY_TIMEOUT: Final = 5.0  # seconds that a listing waits for records from other peers
 RENEW_INTERVAL: Final = 1.0  # seconds between the renewals of a fetch, which lapses without them
 _MAX_ORIGIN_LENGTH: Final = 64
@@ -61,13 +62,14 @@ def find_near(m: Machines, slot: Slot, target: Record, deadline: float) -> Task[
 
 def _trash_query(slot: Slot, sequence: int = 0, *, near: int = 0) -> HistoryWanted:
     origin = slot.origin[:_MAX_ORIGIN_LENGTH]  # No node has a longer name, and the message limits it.
-    return HistoryWanted(0, slot.kind, origin, slot.name.encode(), sequence, near)
+    unnumbered = 0  # `trash_queries.begin` numbers the query.
+    return HistoryWanted(unnumbered, slot.kind, origin, slot.name.encode(), sequence, near)
 
 
 def _recall_from_trash(m: Machines, slot: Slot, query: HistoryWanted, deadline: float) -> Task[None]:
     """Have the members put the versions that match `query` back into their inventories."""
-    terms = (m.catalog.history_terms(newest) for newest in m.choice.records(slot))
-    keeps_history = any(record.life.history_from for record in terms)
+    governing_records = (m.catalog.history_terms(newest) for newest in m.choice.records(slot))
+    keeps_history = any(record.life.history_from for record in governing_records)
     if keeps_history:
         yield from _survey_trash(m, query, deadline)
 
@@ -87,9 +89,9 @@ def _survey_trash(m: Machines, query: HistoryWanted, deadline: float) -> Task[Su
 
 def list_history(m: Machines, request: HistoryRequest) -> Task[list[KeptVersion]]:
     """Return all versions of a name, or without a name all that can be brought back; the latest first."""
-    slot = Slot(request.kind, request.origin or "", request.name)
+    slot = Slot(request.kind, request.origin or ANY_AUTHOR, request.name)
     yield from wait_for_catalog(m, slot, NEVER)
-    if slot.name:
+    if slot.name != ANY_NAME:
         announced = yield from find(m, slot, NEVER, across_ends=True)
         ended = yield from ended_versions(m, slot, NEVER)
         return merge_listings(slot.kind, announced, ended)
@@ -99,7 +101,7 @@ def list_history(m: Machines, request: HistoryRequest) -> Task[list[KeptVersion]
 
 
 def ended_versions(m: Machines, slot: Slot, deadline: float) -> Task[list[KeptVersion]]:
-    """Return what the members' histories have of a name or, if that is empty, of a kind."""
+    """Return what the members' histories have of a name or, with `ANY_NAME`, of a kind."""
     survey = yield from _survey_trash(m, _trash_query(slot), deadline)
     ended = []
     for row, holders in survey.rows.values():

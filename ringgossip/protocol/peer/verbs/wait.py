@@ -12,7 +12,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.anti_entropy import FIRST_KIND
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.policy.eligibility import No
@@ -29,7 +29,7 @@ _OTHER_ROOTS_DELAY: Final = 0.1
 
 def slot_of(request: WaitRequest | VersionsRequest | RollbackRequest) -> Slot:
     """Return the artifacts that a request is about."""
-    return Slot(request.kind, request.origin or "", request.name)
+    return Slot(request.kind, request.origin or ANY_AUTHOR, request.name)
 
 
 def wait_for_catalog(m: Machines, slot: Slot, deadline: float) -> Task[None]:
@@ -64,7 +64,10 @@ def _wait_for_comparison(m: Machines, slot: Slot, deadline: float) -> Task[None]
 
 
 def _wait_for_routine_records(m: Machines, slot: Slot, deadline: float) -> Task[None]:
-    """Wait for the routine versions of a name that this node would otherwise hear of with its next batch."""
+    """Request the latest records of a growing file, and wait for them.
+
+    A version in which only the content has changed is routine: most nodes hear of it late, in a batch.
+    """
     out = m.batches.follow(m.choice.listed(slot), m.tasks.now)
     if out:
         yield Pause(out, m.tasks.now)
@@ -94,27 +97,31 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
 
     Each round reads the state anew, because it may change during any pause. If the target does not arrive,
     an older version that is here is the answer. Without one, raise `TimedOut`.
+
+    Suppose that version 7 is the newest at the call, and 8 appears while we download. Then `winner` and
+    `wanted`, which we request, move on to 8. `target` stays 7, and the wait ends once `local` has reached it.
     """
     slot = slot_of(request)
     deadline = m.tasks.now + request.timeout
     newer_than = request.newer_than or 0
     yield from wait_for_catalog(m, slot, deadline)
-    is_live = KINDS[slot.kind].live
+    is_growing_file = KINDS[slot.kind].live
     target: Record | None = None
     while True:
-        if is_live:
+        if is_growing_file:
             yield from _wait_for_routine_records(m, slot, deadline)
         listed = m.choice.listed(slot)
         winner = m.choice.winning_version(listed)
         target = _next_target(target, winner, newer_than)
         wanted = _version_to_request(listed, winner)
 
-        # Answer with what is here, if that suffices. A copy in our own store is first claimed and hashed.
+        # Answer with what is here, if that suffices. A copy in our own store is first marked as
+        # requested, so that it no longer counts as a mere backup copy, and then hashed.
         local = _newest_readable(m, listed, newer_than)
         if local is not None and local == m.versions.visible(local.key):
-            claim = m.fetching.claim(local)
-            if claim:
-                yield Pause(claim, m.tasks.now)
+            mark_effects = m.fetching.claim(local)
+            if mark_effects:
+                yield Pause(mark_effects, m.tasks.now)
                 continue
             # Hash our copy only if it could be the answer.
             could_answer = _reaches_target(local, target) or m.tasks.now >= deadline or _is_refused(m, wanted)
@@ -139,7 +146,7 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
         is_waiting_pointless = local is not None and _is_refused(m, wanted)
         if now < deadline and not is_waiting_pointless:
             until = deadline
-            if is_live:
+            if is_growing_file:
                 until = min(deadline, now + FOLLOW_SECONDS / 2)  # Renew the subscription to routine records.
             yield Pause(out, until)
             continue

@@ -15,6 +15,11 @@ from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.policy.download_order import (
+    Lane,
+    lane_of,
+    rank_of,
+)
 from ringgossip.protocol.policy.eligibility import (
     YES,
     Verdict,
@@ -22,11 +27,6 @@ from ringgossip.protocol.policy.eligibility import (
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.weights import (
-    Lane,
-    lane_of,
-    rank_of,
-)
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 
 _MAX_REQUESTS = 100_000

@@ -21,7 +21,8 @@ from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import selects
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.weights import push_weight, sample
+from ringgossip.protocol.policy.weighted_sampling import sample
+from ringgossip.protocol.policy.weights import push_weight
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.holdings.placement import Placement
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of

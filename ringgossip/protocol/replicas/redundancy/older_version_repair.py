@@ -41,8 +41,9 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
-from ringgossip.protocol.policy.census import rendezvous, selects
+from ringgossip.protocol.policy.census import selects
 from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
