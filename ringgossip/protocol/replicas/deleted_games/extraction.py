@@ -29,7 +29,8 @@ from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
-from ringgossip.protocol.replicas.removal.guard import Guard, Unmet, obstacle_text
+from ringgossip.protocol.replicas.removal.causes import Unmet
+from ringgossip.protocol.replicas.removal.guard import Guard, obstacle_text
 
 MIN_BYTES: Final = 2**20  # A smaller predecessor is not worth another artifact.
 # An extract must be this many times smaller than its predecessor, because a trainer may get three extracts of
@@ -37,6 +38,7 @@ MIN_BYTES: Final = 2**20  # A smaller predecessor is not worth another artifact.
 _MIN_GAIN: Final = 3
 _RETRY: Final = 60.0  # seconds after a first failure; it doubles, because each attempt reads two whole files
 _MAX_RETRY: Final = 6 * 3600.0
+_BEFORE_ANY_RETRY: Final = 0.0  # a time at which no failed attempt is due again
 _COOLDOWN: Final = 300.0  # seconds between attempts on one database; `Extraction._can_wait` says why
 _BURST: Final = 4  # attempts before the first cooldown, so that a few deletions in a row cause no delay
 _QUIET: Final = 3600.0  # seconds without an attempt until the next burst
@@ -86,7 +88,7 @@ class Extraction:
         self._versions = context.versions
         self._guard = guard
         self._may_publish = may_publish
-        self._end = end
+        self._end_artifact = end
         self._caught_up = caught_up
         self._failures: dict[Record, _Failure] = {}
         self._stuck: dict[Record, str] = {}  # predecessor whose room we need -> why it cannot be extracted
@@ -115,8 +117,10 @@ class Extraction:
         newest = self._catalog.get(record.key)
         if newest is None:
             return False
-        if self._context.endings.end_reason(record) or self._catalog.unlisted(record):
+        if self._context.endings.end_reason(record):
             return False  # An extract would list its games again.
+        if self._catalog.unlisted(record):
+            return False  # Likewise if only this record has ended, as when its own lifetime has passed.
         if record.sequence >= newest.sequence or descent(record, newest) is Descent.FORKED:
             return False  # The author was restored from a backup, and has yet to learn of this version.
         if newest.life.versions > 1 and len(self._later_versions(record)) < newest.life.versions:
@@ -139,7 +143,7 @@ class Extraction:
         """Return whether, as far as we know, we could extract a version once it is a predecessor."""
         if not self._is_candidate(record) or self._rules.is_leaving:
             return False
-        return not self._obstacle(record, now=0.0)  # At time 0, no failed attempt is due for its retry.
+        return not self._obstacle(record, now=_BEFORE_ANY_RETRY)
 
     def wasted_copies(self, later: Record) -> float:
         """Estimate how many whole copies are wasted on the predecessors of `later`.
@@ -358,7 +362,7 @@ class Extraction:
             ending = self._context.endings.source_end_reason(record)
             if ending:
                 has_expired = ending is Unlisted.EXPIRED
-                out += self._end(record, Life(expired=has_expired), now)
+                out += self._end_artifact(record, Life(expired=has_expired), now)
         return out
 
 

@@ -51,6 +51,7 @@ _HOUR: Final = 3_600_000  # in the milliseconds of `Life.published_at`
 _WARNING_TIME: Final = 24 * _HOUR
 _MAX_GAPS: Final = 16  # earlier gaps of a database that are remembered when a new one opens
 _MAX_DATABASES: Final = 10_000
+_ACCEPT: Final = ""  # the answer to an offer that has no code of refusal
 
 
 class _Obstacle(NamedTuple):
@@ -196,7 +197,7 @@ class HiddenDeletions:
         Also sets or clears the warning that the offered games were not kept for lack of room.
         """
         if descent(offered, newest).is_separate:
-            return ""  # This is no clean-up: the offer is of an earlier file with the same name.
+            return _ACCEPT  # This is no clean-up: the offer is of an earlier file with the same name.
         if not _may_add_games(offered, [*self._versions.claimed_versions(offered.key), newest]):
             return "not_wanted"
         obstacle = self._obstacle_to_offer(offered)
@@ -204,7 +205,7 @@ class HiddenDeletions:
             self._database(offered.key).not_kept = _Loss(offered, obstacle)
             return "disk"
         self._clear_warning_about(offered)
-        return ""
+        return _ACCEPT
 
     def _obstacle_to_offer(self, offered: Record) -> _Obstacle | None:
         """Return why we have no room for another holder's predecessor; None if we have."""
@@ -312,10 +313,12 @@ class HiddenDeletions:
             # reserve and its spare files leave.
             return False
         headroom = self._headroom(record)
-        if headroom > 0:
+        may_fill_disk = headroom == 0
+        if not may_fill_disk:
             return self._rules.fits(record.kind, record.size + headroom)
         if self._rules.fits(record.kind, record.size):
             return True
+        # The copy would be an overdraft.
         if len(database.overdrafts) >= _MAX_OVERDRAFTS:
             return False
         is_extract_small = deleted_share(visible, record) <= _MAX_EXTRACTED_SHARE

@@ -50,9 +50,8 @@ class _ComparisonResult(NamedTuple):
     problem: str  # why the comparison failed; empty if it did not
 
 
-_CONTAINED: Final = _ComparisonResult(
-    missing=(), problem=""
-)  # The other versions have every game looked for.
+# The other versions have every game looked for.
+_CONTAINED: Final = _ComparisonResult(missing=(), problem="")
 _NO_RESULT: Final = _ComparisonResult(missing=None, problem="")
 
 
@@ -68,15 +67,15 @@ class RedundantPredecessors:
         self._versions = context.versions
         self._endings = context.endings
         self._guard = guard
-        self._stays: dict[Record, Stays] = {}  # the result of each predecessor's last comparison
-        self._claimed: dict[Record, Stays] = {}  # not compared in this round, because a claim keeps them
+        self._why_kept: dict[Record, Stays] = {}  # the result of each predecessor's last comparison
+        self._why_not_compared: dict[Record, Stays] = {}  # those that a claim keeps in this round
         self._round: _Round | None = None
         self._now = context.started_at
         self._due = context.started_at + INTERVAL
 
     def kept_with_reasons(self) -> list[tuple[Record, Stays]]:
         """Return the kept predecessors of databases, and offloaded files, each with why it stays."""
-        reasons = self._stays | self._claimed
+        reasons = self._why_kept | self._why_not_compared
         kept = []
         for record in self._predecessors():
             if record.life.offloaded:
@@ -133,8 +132,10 @@ class RedundantPredecessors:
     def _run_round(self) -> _Round:
         """Yield the comparisons and removals for all predecessors, one at a time."""
         predecessors = self._predecessors()
-        self._stays = {record: self._stays[record] for record in predecessors if record in self._stays}
-        self._claimed = {}
+        self._why_kept = {
+            record: self._why_kept[record] for record in predecessors if record in self._why_kept
+        }
+        self._why_not_compared = {}
         rotated_files = RotatedFiles(self._inventory, self._versions, self._guard)
         by_artifact: dict[ArtifactKey, list[Record]] = {}
         for record in predecessors:
@@ -180,13 +181,13 @@ class RedundantPredecessors:
         blocking_claims = blocking(claims, cause)
         if blocking_claims:
             # A comparison reads whole files, so it waits until its result could be used.
-            self._claimed[record] = Stays(claims_text(blocking_claims))
+            self._why_not_compared[record] = Stays(claims_text(blocking_claims))
             return
         if cause is Cause.OUTLIVED:
             yield self._propose_removal(record, cause, "it has expired")
             return
         if record.life.offloaded or record.is_folder:
-            self._stays[record] = Stays(FORKED)  # Neither is ever compared.
+            self._why_kept[record] = Stays(FORKED)  # Neither is ever compared.
             return
         twin = rotated_files.identical_file(record)
         if twin is not None:
@@ -194,7 +195,9 @@ class RedundantPredecessors:
                 record, cause, f"{twin.name} has the same games", within=(visible, twin)
             )
             return
-        others = [other for other in siblings if other != record and self._guard.can_stand_in(other, record)]
+        others = [
+            other for other in siblings if other != record and self._guard.causes.can_stand_in(other, record)
+        ]
         others += rotated_files.longer_jsonl_files(record)
         yield from self._compare(record, visible, others, is_recent=is_recent)
 
@@ -204,7 +207,7 @@ class RedundantPredecessors:
         Yields its removal if `visible` and `siblings` together have all its games; otherwise notes why it
         stays. A witness is looked up in each new visible version only if the predecessor `is_recent`.
         """
-        last_round = self._stays.get(record, Stays(reason=""))
+        last_round = self._why_kept.get(record, Stays(reason=""))
         if self._now < last_round.retry_at:
             return
         others = (visible, *siblings)
@@ -235,10 +238,10 @@ class RedundantPredecessors:
         """Remember that a comparison has failed, or the game that `others` lack."""
         if result.problem:
             reason = f"it cannot be compared: {result.problem}"
-            self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)
+            self._why_kept[record] = Stays(reason, retry_at=self._now + _RETRY)
         elif result.missing:
             checked = frozenset(other.root for other in others)
-            self._stays[record] = Stays(reason="", witness=result.missing, checked=checked)
+            self._why_kept[record] = Stays(reason="", witness=result.missing, checked=checked)
 
     def _propose_removal(
         self, record: Record, cause: Cause, reason: str, within: tuple[Record, ...] = ()
@@ -247,5 +250,5 @@ class RedundantPredecessors:
 
         `within` are the versions that have the predecessor's games.
         """
-        self._stays[record] = Stays("another node is downloading it, or relies on it for now")
+        self._why_kept[record] = Stays("another node is downloading it, or relies on it for now")
         return RemoveCopy(record, cause, reason, within=within)

@@ -90,4 +90,4 @@ class RotatedFiles:
         is_later = other.life.published_at > predecessor.life.published_at
         is_later_predecessor = self._versions.is_predecessor(other) and is_later
         will_stay = is_later_predecessor or self._versions.visible(other.key) == other
-        return will_stay and self._guard.can_stand_in(other, predecessor)
+        return will_stay and self._guard.causes.can_stand_in(other, predecessor)

@@ -43,6 +43,8 @@ _SHORT_SWEEP_DELAY: Final = _SWEEP_DELAY / 10  # when the replicas to remove are
 _WAKE_MARGIN: Final = 0.01  # seconds to wake late, so that rounding cannot wake us just before an expiry
 _RETRY_DELAY: Final = 5.0  # seconds until a copy that a peer was downloading is tried again
 _OVERDUE: Final = 10.0  # seconds after which an expiry that waits for the clock is reported
+_PRESUME_NOTHING: Final = 0.0  # a Unix time by which no version has expired
+_AT_ONCE: Final = -NEVER  # a deadline that has always passed
 _BATCH: Final = 200  # replicas removed per sweep, and expiries reported at once
 _POLLED_CLAIMS: Final = Claim.PULLED | Claim.EARLIER_ARRIVING  # No input reports their end, so we poll.
 
@@ -80,7 +82,7 @@ class Expiry:
         self._last_of_series: list[Record] = []  # the expired checkpoints that the last sweep left
         self._versions = context.versions
         self._to_sweep: dict[ArtifactKey, None] = {}  # expired artifacts of which we may still hold a copy
-        self._full_scan_at = -NEVER  # when a sweep may next look for others among all our copies
+        self._full_scan_at = _AT_ONCE  # when a sweep may next look for others among all our copies
 
     def restore(self, flags: flag_rows.FlagRows) -> None:
         """Restore the persisted horizon. Call this after the catalog has loaded its records."""
@@ -142,9 +144,10 @@ class Expiry:
         wall = self._clock.confirmed(now)
         self._advance_at = NEVER
         if wall is None:
-            self._presume_expired(until=self._clock.uncontested(now), now=now)
+            own_time_if_alone = self._clock.uncontested(now)  # `_PRESUME_NOTHING` if members sent clocks
+            self._presume_expired(until=own_time_if_alone, now=now)
             return []
-        self._presume_expired(until=0.0, now=now)
+        self._presume_expired(until=_PRESUME_NOTHING, now=now)
         out: Out = []
         if wall < catalog.expired_until - MAX_SKEW:
             out += self._rewind_horizon(wall, now)
@@ -175,7 +178,7 @@ class Expiry:
     def _presume_expired(self, until: float, now: float) -> None:
         """Set the Unix time up to which versions are presumed expired, and so are not downloaded.
 
-        0 presumes nothing. If the time goes back, have the skipped downloads reconsidered.
+        If the time goes back, have the skipped downloads reconsidered.
         """
         before = self._rules.overdue_until
         self._rules.overdue_until = until

@@ -36,8 +36,14 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Evict, Out, Restored, Tell
 from ringgossip.protocol.policy.quotas import Account, charge_of
-from ringgossip.protocol.replicas.history.trash_order import EndedSave, Limit, saves_to_delete
-from ringgossip.protocol.replicas.history.undo_copies import ENDED_TOGETHER, WEEK, undisputed_time
+from ringgossip.protocol.replicas.history.trash_order import (
+    AgeLimit,
+    EndedSave,
+    Limit,
+    SizeLimit,
+    saves_to_delete,
+)
+from ringgossip.protocol.replicas.history.undo_copies import ENDED_TOGETHER, WEEK, time_for_ageing
 from ringgossip.protocol.replicas.removal.keep_window import counts_toward_newest
 
 MAX_FILES: Final = 10_000
@@ -48,10 +54,8 @@ _DELAY: Final = 0.5  # seconds to wait, so that one check handles all files of a
 _INTERVAL: Final = 30.0  # seconds between routine checks
 _BATCH: Final = 1000  # files deleted per check
 _BATCH_PAUSE: Final = _DELAY / 10  # seconds until the next check, if more files have to go
-
-# A limit on age has no room, so each save with a weight exceeds it.
-_NO_ROOM: Final = 0
-_TOO_OLD: Final = 1
+_DELETE_ROW: Final = 0  # stored in place of a time, it deletes the version's row of flags
+_EARLIEST_STORABLE_TIME: Final = _DELETE_ROW + 1
 _EXEMPT: Final = 0  # the weight of a save to which a limit does not apply
 
 
@@ -78,8 +82,8 @@ class Trash:
         self._by_key: dict[ArtifactKey, dict[bytes, Record]] = {}  # by root: a content is kept once
         self._ungrouped: dict[Record, None] = {}  # new in the trash, and not yet joined with their saves
         # These two are about overwritten or deleted versions that a claim still keeps out of the trash.
-        self._ended_at: dict[Record, int] = {}  # see `ended_at`
-        self._refused: dict[Record, None] = {}  # Their save exceeds the budget, or was deleted meanwhile.
+        self._noted_end_times: dict[Record, int] = {}  # see `ended_at`
+        self._barred: dict[Record, None] = {}  # Their save exceeds the budget, or was deleted meanwhile.
         self.size = 0
         self._size_at_reading = 0  # `size` when `_disk` was measured
         self._due = NEVER
@@ -136,14 +140,15 @@ class Trash:
         """
         if record in self._save_of:
             return self._save_of[record].ended_at
-        if record in self._ended_at:
-            return self._ended_at[record]
+        if record in self._noted_end_times:
+            return self._noted_end_times[record]
         # We have restarted since, or got it only afterwards.
         newest = self._catalog.get(record.key) or record
         later = [
             held for held in self._versions.held_with_claims(record.key) if held.sequence > record.sequence
         ]
-        later.append(self._catalog.history_terms(newest))
+        latest_change = self._catalog.history_terms(newest)  # `newest`, or another trainer's expiry of it
+        later.append(latest_change)
         return min(version.life.published_at for version in later)
 
     def takes(self, record: Record) -> bool:
@@ -153,12 +158,13 @@ class Trash:
         stays anyway, as a later version or under a new name, is not taken.
         """
         newest = self._catalog.get(record.key)
-        if newest is None or self._versions.is_ours(record) or record in self._refused:
+        if newest is None or self._versions.is_ours(record) or record in self._barred:
             return False
         budget = self.budget()
         if budget == 0 or record.size > budget:
             return False
-        if not self._catalog.is_in_history(record, newest):
+        author_allows_keeping = self._catalog.is_in_history(record, newest)
+        if not author_allows_keeping:
             return False
         if record in self._save_of:
             return True  # It was recalled.
@@ -178,7 +184,8 @@ class Trash:
         if self._catalog.unlisted(newest):
             deletion_sequence = newest.sequence
         else:
-            deletion_sequence = newest.life.since  # The name may be in use again after a deletion.
+            # The name may be in use again. Its records then have the sequence of the last deletion.
+            deletion_sequence = newest.life.since
         if record.sequence > deletion_sequence:
             return False
         return not any(record.sequence < other.sequence <= deletion_sequence for other in held)
@@ -189,8 +196,8 @@ class Trash:
         """Keep a version that `takes` has accepted, and that has left the inventory."""
         if record in self._save_of:
             return []
-        ended_at = max(1, self.ended_at(record))  # Storing 0 would delete the row.
-        self._ended_at.pop(record, None)
+        ended_at = max(_EARLIEST_STORABLE_TIME, self.ended_at(record))
+        self._noted_end_times.pop(record, None)
         out = self._drop_duplicate(record)
         self._add(record, ended_at, now)
         return [*out, flag_rows.store_trashed(record.key, record.sequence, ended_at)]
@@ -208,8 +215,8 @@ class Trash:
 
     def forget(self, record: Record) -> Out:
         """Take a version out of the trash, but delete nothing: its file is gone, or in use again."""
-        self._ended_at.pop(record, None)
-        self._refused.pop(record, None)
+        self._noted_end_times.pop(record, None)
+        self._barred.pop(record, None)
         save = self._save_of.pop(record, None)
         if save is None:
             return []
@@ -222,7 +229,7 @@ class Trash:
             self._by_key.pop(record.key, None)
         self._ungrouped.pop(record, None)
         self.size -= record.size
-        return [flag_rows.store_trashed(record.key, record.sequence, ended_at=0)]  # 0 deletes the row.
+        return [flag_rows.store_trashed(record.key, record.sequence, _DELETE_ROW)]
 
     def on_version_completed(self, record: Record, now: float) -> Out:
         """Handle a version that is now complete here: take it, or one with its content, out of the trash.
@@ -249,7 +256,7 @@ class Trash:
         if not self._context.inventory.holds(duplicate):
             return [*out, Evict(duplicate)]
         # The duplicate is recalled, so it stays in the inventory until its lease ends.
-        put_newest(self._ended_at, duplicate, ended_at, MAX_FILES)
+        put_newest(self._noted_end_times, duplicate, ended_at, MAX_FILES)
         return out
 
     def on_record_superseded(self, newest: Record, before: Record | None) -> Out:
@@ -277,15 +284,16 @@ class Trash:
         our_copy = self._versions.visible(newest.key)
         if our_copy is None:
             return
-        if not change.life.history_from:
-            return  # The author allows no history.
+        author_allows_history = change.life.history_from != 0
+        if not author_allows_history:
+            return
         if not change.withdrawn:
             if our_copy.root == newest.root:
                 return  # Our copy still has the current content.
             if KINDS[newest.kind].live:
                 return  # A growing file, such as a log, is kept only when it is deleted.
-        if our_copy not in self._ended_at:
-            put_newest(self._ended_at, our_copy, change.life.published_at, MAX_FILES)
+        if our_copy not in self._noted_end_times:
+            put_newest(self._noted_end_times, our_copy, change.life.published_at, MAX_FILES)
 
     def on_disk_measured(self, disk: DiskUse | None, now: float) -> None:
         """Handle a new reading of the disk."""
@@ -312,7 +320,7 @@ class Trash:
             is_recalled = self._context.inventory.holds(record)
             if is_recalled:
                 out += self.forget(record)
-                self._refused[record] = None
+                self._barred[record] = None
             else:
                 out.append(Evict(record))
                 out.append(Tell(ArtifactEvicted(record.key.text, record.sequence, reason, ())))
@@ -360,7 +368,7 @@ class Trash:
                     self._merge(save_of_file, into=save)
             whole_size = save.size + sum(file.size for file in still_claimed)
             if whole_size > self.budget():
-                self._refused |= dict.fromkeys(still_claimed)
+                self._barred |= dict.fromkeys(still_claimed)
                 out += self.delete(list(save.files), "its save exceeds the history's budget")
         return out
 
@@ -383,31 +391,30 @@ class Trash:
 
     def _limits(self, now: float) -> Iterator[Limit]:
         """Yield the limits on the trash, in the order in which they are applied."""
-        wall = undisputed_time(self._context.clock, now)
-        yield Limit("its time in the history has passed", _NO_ROOM, partial(_weight_by_time_in_trash, wall))
+        wall = time_for_ageing(self._context.clock, now)
+        yield AgeLimit("its time in the history has passed", partial(_has_timed_out, wall))
         yield from self._limits_of_keep(wall)
         yield from self._limits_of_quotas()
-        yield Limit("the history's budget is used up", self.budget(), lambda save: save.size)
-        yield Limit("the history has too many files", MAX_FILES, lambda save: len(save.files))
-        yield Limit("the disk is short of space", self._room_on_disk(), lambda save: save.size)
+        yield SizeLimit("the history's budget is used up", self.budget(), lambda save: save.size)
+        yield SizeLimit("the history has too many files", MAX_FILES, lambda save: len(save.files))
+        yield SizeLimit("the disk is short of space", self._room_on_disk(), lambda save: save.size)
 
     def _room_on_disk(self) -> float:
-        """Return how many bytes the trash may take without crowding out other data.
-
-        A fifth of the disk must stay free, or more if a local writer, such as a commit, has requested that
-        (`disk.wanted`). The largest download that was refused must also fit above `floor_bytes`.
-        """
+        """Return how many bytes the trash may take without crowding out local writers or downloads."""
         disk = self._disk
         if disk is None:
             return inf
+        allowed_growth = min(_spare_after_writers(disk), self._spare_after_downloads(disk))
+        return max(0.0, self._size_at_reading + allowed_growth)
+
+    def _spare_after_downloads(self, disk: DiskUse) -> int:
+        """Return the bytes that the largest refused download would leave above `floor_bytes`.
+
+        The result is negative if the trash has to shrink for that download.
+        """
         refused_downloads = self._context.transfer.progress.refused()
         largest_refused = max((record.size for _, record, _ in refused_downloads), default=0)
-        must_stay_free = max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
-        # Each margin is negative if the trash has to shrink. `free` includes the `evictable` bytes, although
-        # our optional files still occupy them.
-        writer_margin = disk.free - disk.evictable - must_stay_free
-        download_margin = disk.free - self._rules.settings.disk.floor_bytes - largest_refused
-        return max(0.0, self._size_at_reading + min(writer_margin, download_margin))
+        return disk.free - self._rules.settings.disk.floor_bytes - largest_refused
 
     def _limits_of_keep(self, wall: float) -> Iterator[Limit]:
         """Yield the room that the other replicas leave under each `keep:` rule of node.yaml.
@@ -423,13 +430,13 @@ class Trash:
             if rule.newest is not None:
                 counted = [record for record in held if counts_toward_newest(record)]
                 room = rule.newest - len(counted)
-                yield Limit(reason, max(0, room), partial(_files_of_kind, rule.kind))
+                yield SizeLimit(reason, max(0, room), partial(_files_of_kind, rule.kind))
             if rule.bytes is not None:
                 room = rule.bytes - sum(record.size for record in held)
-                yield Limit(reason, max(0, room), partial(_bytes_of_kind, rule.kind))
+                yield SizeLimit(reason, max(0, room), partial(_bytes_of_kind, rule.kind))
             if rule.seconds is not None:
                 cutoff = wall - rule.seconds
-                yield Limit(reason, _NO_ROOM, partial(_weight_by_save_time, rule.kind, cutoff))
+                yield AgeLimit(reason, partial(_was_published_by, rule.kind, cutoff))
 
     def _replicas_outside_trash(self, kind: str) -> list[Record]:
         """Return the other authors' versions of a kind in our inventory, except the recalled ones."""
@@ -447,29 +454,35 @@ class Trash:
             for account_and_room in self._context.transfer.quotas.room_by_account(record):
                 authors.setdefault(account_and_room, set()).add(record.origin)
         for (_, room), origins in authors.items():
-            yield Limit("`quota:` leaves no room for it", room, partial(_charge_of_authors, origins))
+            yield SizeLimit("`quota:` leaves no room for it", room, partial(_charge_of_authors, origins))
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
 
 
-# --- a save's weight under each limit -------------------------------------------------------------
+def _spare_after_writers(disk: DiskUse) -> float:
+    """Return the free bytes beyond those left for local programs; negative if the trash has to shrink.
+
+    They get a fifth of the disk, or more if a writer, such as a commit, has requested that (`disk.wanted`).
+    """
+    reserved = max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
+    unoccupied = disk.free - disk.evictable  # `free` includes optional files that we have yet to delete.
+    return unoccupied - reserved
 
 
-def _weight_by_time_in_trash(wall: float, save: EndedSave) -> int:
-    """Return `_TOO_OLD` if a save ended a week ago, or the lifetime of one of its files has passed."""
+# --- how each limit judges a save -------------------------------------------------------------------
+
+
+def _has_timed_out(wall: float, save: EndedSave) -> bool:
+    """Return whether a save ended a week ago, or the lifetime of one of its files has passed."""
     week_ends_at = save.ended_at / 1000 + WEEK
-    if wall >= min(week_ends_at, save.expires_at):
-        return _TOO_OLD
-    return _EXEMPT
+    return wall >= min(week_ends_at, save.expires_at)
 
 
-def _weight_by_save_time(kind: str, cutoff: float, save: EndedSave) -> int:
-    """Return `_TOO_OLD` if a save has this kind, and was published by Unix second `cutoff`."""
-    if save.sample.kind == kind and save.saved_at / 1000 <= cutoff:
-        return _TOO_OLD
-    return _EXEMPT
+def _was_published_by(kind: str, cutoff: float, save: EndedSave) -> bool:
+    """Return whether a save has this kind, and was published by Unix second `cutoff`."""
+    return save.sample.kind == kind and save.saved_at / 1000 <= cutoff
 
 
 def _files_of_kind(kind: str, save: EndedSave) -> int:

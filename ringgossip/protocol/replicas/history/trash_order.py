@@ -58,8 +58,8 @@ class EndedSave:
 
 
 @dataclass(slots=True)
-class Limit:
-    """One limit on the trash: the weights of all saves may add up to at most `room`.
+class SizeLimit:
+    """A limit on bytes or files: the weights of all saves may add up to at most `room`.
 
     `weigh` returns a save's weight in the limit's unit, such as bytes or files; 0 if the save is exempt.
     """
@@ -67,6 +67,17 @@ class Limit:
     reason: str
     room: float
     weigh: Callable[[EndedSave], int]
+
+
+@dataclass(slots=True)
+class AgeLimit:
+    """A limit on age: every save that `is_too_old` is deleted."""
+
+    reason: str
+    is_too_old: Callable[[EndedSave], bool]
+
+
+Limit = SizeLimit | AgeLimit
 
 
 def saves_to_delete(
@@ -92,18 +103,23 @@ def _saves_beyond(
     limit: Limit, saves: list[EndedSave], wall: float, goes_first: Callable[[EndedSave], bool]
 ) -> list[EndedSave]:
     """Return the saves to delete so that one limit is met, in the order of deletion."""
+    if isinstance(limit, AgeLimit):
+        too_old = [save for save in saves if limit.is_too_old(save)]
+        return sorted(too_old, key=lambda save: (goes_first(save), save.cost(wall)), reverse=True)
+
+    room = limit.room
     weights: dict[EndedSave, int] = {}
     for save in saves:
         weight = limit.weigh(save)
         if weight:
             weights[save] = weight
-    excess = sum(weights.values()) - limit.room
+    excess = sum(weights.values()) - room
     if excess <= 0:
         return []
 
     def deletion_priority(save: EndedSave) -> tuple[bool, bool, float]:
         # A save that cannot fit even alone goes before all, so that it displaces no other.
-        can_never_fit = weights[save] > limit.room
+        can_never_fit = weights[save] > room
         return can_never_fit, goes_first(save), save.cost(wall)
 
     surplus = []

@@ -47,16 +47,21 @@ WEEK: Final = 7 * 86400.0
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles many changes
 _INTERVAL: Final = 30.0  # seconds between routine checks
 _COPIES_OF_NEXT_SAVE: Final = 2  # The next save needs room for a replica and for a delivered copy.
+_DELETE_ROW: Final = 0  # stored in place of a sequence, it deletes the artifact's row of flags
 ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
 _SAVED_TOGETHER: Final = 5000  # milliseconds within which files are taken for one save, if no record says so
 
 
-def undisputed_time(clock: ClusterClock, now: float) -> float:
-    """Return Unix seconds; 0 while the members disagree with our clock, so that nothing is too old then."""
-    confirmed = clock.confirmed(now)
-    if confirmed:
-        return confirmed
-    return clock.uncontested(now)
+def time_for_ageing(clock: ClusterClock, now: float) -> float:
+    """Return the Unix seconds against which the age of a copy is measured.
+
+    That is our clock's time if the members confirm it, or if none has sent a clock to compare it with.
+    Otherwise it is 0, at which nothing is too old: a wrong clock must not delete copies.
+    """
+    confirmed_time = clock.confirmed(now)
+    if confirmed_time:
+        return confirmed_time
+    return clock.uncontested(now)  # our time if no member has sent its clock; otherwise 0
 
 
 class _Findings(NamedTuple):
@@ -66,6 +71,7 @@ class _Findings(NamedTuple):
     too_old: set[Record]
     kinds_beyond_keep: set[str]
     largest_failed_download: int  # bytes
+    undo_bytes: int  # of all undo copies, with those removed since the last reading of the disk
 
 
 class UndoCopies:
@@ -82,7 +88,7 @@ class UndoCopies:
         self._guard = guard
         self._keep = keep
         self._endings = context.endings
-        self._freed = 0  # bytes removed since the last reading of the disk
+        self._freed_since_reading = 0  # bytes removed since the last reading of the disk
         self._due = NEVER
 
     def restore(self, flags: flag_rows.FlagRows) -> None:
@@ -162,7 +168,7 @@ class UndoCopies:
         if key not in self._endings.set_aside:
             return []
         del self._endings.set_aside[key]
-        return [flag_rows.store_set_aside(key, sequence=0)]  # 0 deletes the row.
+        return [flag_rows.store_set_aside(key, _DELETE_ROW)]
 
     def schedule_check(self, now: float) -> None:
         """Schedule a check, because there may be a new undo copy."""
@@ -170,10 +176,10 @@ class UndoCopies:
 
     def on_disk_measured(self, now: float) -> None:
         """Handle a new reading of the disk: check at once if the undo copies are now in the way."""
-        self._freed = 0
+        self._freed_since_reading = 0
         if self._due == NEVER:
             return  # There are no undo copies.
-        if self._is_disk_short(self._largest_failed_download(), self._total_bytes()):
+        if self._is_disk_short(growth=self._largest_failed_download(), undo_bytes=self._total_bytes()):
             self._due = now
 
     # --- what goes --------------------------------------------------------------------------------
@@ -190,52 +196,60 @@ class UndoCopies:
             too_old=self._removable_by_age(copies, now),
             kinds_beyond_keep=self._kinds_beyond_keep(copies, displaced),
             largest_failed_download=self._largest_failed_download(),
+            undo_bytes=self._total_bytes() + self._freed_since_reading,
         )
         return self._propose_removals(copies, findings, now)
 
     def _propose_removals(self, copies: list[Record], findings: _Findings, now: float) -> Out:
-        """Return a removal for each undo copy that has a reason to go, if the guard allows it."""
-        releasable = self._total_bytes()
+        """Return the removals of one check, those of the least valuable copies first."""
+        from_earlier_runs = set(self._versions.from_earlier_runs())
+        displaced = []  # They go anyway, and may make enough room.
+        precautions = []  # the versions from before an author's restarts
+        valuable = []
+        for record in copies:
+            if record in findings.displaced:
+                displaced.append(record)
+            elif record in from_earlier_runs:
+                precautions.append(record)
+            else:
+                valuable.append(record)
+
+        out = self._remove_largest_first(displaced, findings, now)
+        removed_precautions = self._remove_largest_first(precautions, findings, now)
+        out += removed_precautions
+        if removed_precautions and valuable:
+            # That may be enough, but `keep:` and `quota:` show it only at the next check. Spare the valuable
+            # copies until then.
+            self.schedule_check(now)
+        else:
+            out += self._remove_largest_first(valuable, findings, now)
+        return out
+
+    def _remove_largest_first(self, copies: list[Record], findings: _Findings, now: float) -> Out:
+        """Return a removal for each of these copies that has a reason to go, if the guard allows it."""
         out: Out = []
-        # Displaced copies come first: they go anyway, and may make enough room. Next are the versions from
-        # before an author's restarts, which are only a precaution. Within each group, the largest is first.
-        precautions = set(self._versions.from_earlier_runs())
-        has_removed_precaution = False
-        least_valuable_first = sorted(
-            copies,
-            key=lambda record: (record not in findings.displaced, record not in precautions, -record.size),
-        )
-        for record in least_valuable_first:
-            if has_removed_precaution and record not in precautions:
-                # Removing the precautions may be enough, but `keep:` and `quota:` show that only at the next
-                # check. Spare the more valuable copies until then.
-                self.schedule_check(now)
-                break
-            reason = self._reason_to_remove(record, findings, releasable)
+        for record in sorted(copies, key=lambda record: record.size, reverse=True):
+            reason = self._reason_to_remove(record, findings, self._freed_since_reading)
             if reason is None:
                 continue
             removal = RemoveCopy(record, Cause.UNDO_OVER, reason)
-            if self._guard.obstacle(removal, now):
-                continue
-            out.append(removal)
-            self._freed += record.size
-            releasable -= record.size
-            if record in precautions:
-                has_removed_precaution = True
+            if not self._guard.obstacle(removal, now):
+                out.append(removal)
+                self._freed_since_reading += record.size
         return out
 
-    def _reason_to_remove(self, record: Record, findings: _Findings, releasable: int) -> str | None:
-        """Return why an undo copy should go, or None. `releasable` is the size of all that are left."""
+    def _reason_to_remove(self, record: Record, findings: _Findings, freed: int) -> str | None:
+        """Return why an undo copy should go, or None. `freed` bytes went since the disk was measured."""
         if record in findings.displaced:
             return "it has expired"
         if record in findings.too_old:
             return "the time to undo its replacement has passed"
-        if self._guard.has_later_step_back(record):
+        if self._guard.causes.has_newer_rollback_target(record):
             return "other nodes have saved this name since"
         if record.kind in findings.kinds_beyond_keep or self._context.transfer.quotas.lacks_room(record):
             return "`keep:` or `quota:` leaves no room for it"
         needed = max(_COPIES_OF_NEXT_SAVE * record.size, findings.largest_failed_download)
-        if self._is_disk_short(needed, releasable):
+        if self._is_disk_short(growth=needed - freed, undo_bytes=findings.undo_bytes):
             return "the disk is short of space"
         return None
 
@@ -300,16 +314,17 @@ class UndoCopies:
         A deleted file is also too old once its own lifetime has passed. While the members disagree with our
         clock, no copy is too old.
         """
-        wall = undisputed_time(self._context.clock, now)
+        wall = time_for_ageing(self._context.clock, now)
         if record.key in self._endings.set_aside:
             successor = self._endings.set_aside[record.key]
         else:
             successor = self._versions.visible(record.key) or record
         # If another trainer has expired the name, its record has the time of the change.
-        change = self._catalog.history_terms(successor)
-        if change.withdrawn and 0 < record.expires_at <= wall:
+        overwrite_or_deletion = self._catalog.history_terms(successor)
+        is_deleted = overwrite_or_deletion.withdrawn
+        if is_deleted and 0 < record.expires_at <= wall:
             return True  # Its lifetime (`seconds`) would have ended it by now.
-        return wall >= change.life.published_at / 1000 + WEEK
+        return wall >= overwrite_or_deletion.life.published_at / 1000 + WEEK
 
     def _kinds_beyond_keep(self, copies: list[Record], displaced: set[Record]) -> set[str]:
         """Return the kinds whose `keep:` is exceeded if undo copies count too."""
@@ -328,10 +343,10 @@ class UndoCopies:
     def _total_bytes(self) -> int:
         return sum(record.size for record in self.copies())
 
-    def _is_disk_short(self, needed: int, releasable: int) -> bool:
-        """Return whether undo copies should be removed so that `needed` more bytes can be stored.
+    def _is_disk_short(self, growth: int, undo_bytes: int) -> bool:
+        """Return whether undo copies must go so that the disk can take `growth` more bytes than measured.
 
-        `releasable` is the total size of the undo copies. A filling disk reaches two limits:
+        `undo_bytes` of the measured use are undo copies. A filling disk reaches two limits:
 
         - At the first (`disk_stops`), the node accepts only models. Undo copies are removed to avoid that,
           unless the disk would be at this limit even without them.
@@ -341,13 +356,13 @@ class UndoCopies:
         limits = self._rules.settings.disk
         if me.disk is None:
             return False
-        with_needed = _grown(me.disk, needed - self._freed)
-        if with_needed.free < limits.floor_bytes:
+        after_growth = _grown(me.disk, growth)
+        if after_growth.free < limits.floor_bytes:
             return True  # Not even a model would arrive.
-        without_undo_copies = _grown(me.disk, -releasable - self._freed)
+        without_undo_copies = _grown(me.disk, -undo_bytes)
         if disk_stops(me.disk_stopped, without_undo_copies, limits):
             return False  # Other kinds are refused anyway.
-        return disk_stops(me.disk_stopped, with_needed, limits)
+        return disk_stops(me.disk_stopped, after_growth, limits)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

@@ -41,7 +41,7 @@ _MAX_COUNTED: Final = 1000  # withheld versions that one call of `status` counts
 _MAX_NAMED: Final = 3  # and that it names
 
 
-class _Lack(NamedTuple):
+class _Awaited(NamedTuple):
     """The version that a path waits for, and what must be downloaded for it whatever `keep:` says."""
 
     record: Record
@@ -75,7 +75,7 @@ class DeliveryNeeds:
         self._versions = context.versions
         self._choice = choice
         self._growing = growing
-        self._lacking: dict[tuple[Folder, Slot], _Lack] = {}
+        self._lacking: dict[tuple[Folder, Slot], _Awaited] = {}
         self._demand = context.demand
 
     def clear(self) -> None:
@@ -100,12 +100,12 @@ class DeliveryNeeds:
 
         is_lacking = _is_newer_pointer(record, has) or not folder.has(slot, record.root.hex())
         lacks_new_version = is_lacking and not self._is_backlog(record, has, folder.since(slot))
-        is_due = lacks_new_version and self._overrides_keep(record, links)
-        needs = tuple(self._needed_content(record, is_lacking, is_due, is_there))
+        overrides_keep = lacks_new_version and self._overrides_keep(record, links)
+        needs = tuple(self._needed_content(record, is_lacking, overrides_keep, is_there))
         # `problems` names the versions that `keep:` withholds, except for games, which `status` only counts.
         may_be_reported = is_lacking and not KINDS[record.kind].has_games
         if needs or may_be_reported:
-            self._lacking[folder, slot] = _Lack(record, needs)
+            self._lacking[folder, slot] = _Awaited(record, needs)
         if lacks_new_version and KINDS[record.kind].live:
             self._growing.on_version_awaited(record, now)
         return self._replace_needs(old_needs, needs, now)
@@ -151,14 +151,14 @@ class DeliveryNeeds:
         return not was_published_since
 
     def _needed_content(
-        self, record: Record, is_lacking: bool, is_due: bool, is_there: IsThere
+        self, record: Record, is_lacking: bool, overrides_keep: bool, is_there: IsThere
     ) -> Iterator[Target]:
         """Yield the content that is exempt from `keep:`: of the version, its sidecars and its target.
 
-        `is_lacking` says that the folder lacks the version, and `is_due` that it must get it despite `keep:`.
-        A version that is not due, but is on this node anyway, may still need its sidecars and its target.
+        `is_lacking` says that the folder lacks the version, and `overrides_keep` that it must get it.
+        Any other version that is on this node anyway may still need its sidecars and its target.
         """
-        if is_due:
+        if overrides_keep:
             yield content_of(record)
         elif self._choice.readable(record) != record:
             return  # The version is not here, and `keep:` may withhold it with its sidecars and target.
@@ -166,14 +166,14 @@ class DeliveryNeeds:
         bundle, local_bundle = self._choice.sidecars(record)
         if bundle is not None:
             was_never_here = not local_bundle and not self._flags.is_evicted(bundle)
-            if is_due or was_never_here:
+            if overrides_keep or was_never_here:
                 yield content_of(bundle)
         target = target_of(record)
         if target is None or not is_lacking:
             return
         # A marker from the backlog gets its target only if both are of one kind, so that the same `keep:`
         # limits the markers. Thousands of old markers of another kind could each fetch a checkpoint.
-        if (is_due or target.kind == record.kind) and not is_there(target):
+        if (overrides_keep or target.kind == record.kind) and not is_there(target):
             yield target
 
     def _download(self, need: Target, now: float) -> Out:
@@ -201,7 +201,7 @@ class DeliveryNeeds:
 
     def problems(self) -> list[Problem]:
         """Return one problem for all that `keep:` withholds from `deliver:`."""
-        withheld = (lack.record for lack in self._lacking.values() if self._is_withheld(lack.record))
+        withheld = (awaited.record for awaited in self._lacking.values() if self._is_withheld(awaited.record))
         names = list(dict.fromkeys(record.key.text for record in islice(withheld, _MAX_COUNTED)))
         if not names:
             return []

@@ -35,16 +35,17 @@ from ringgossip.protocol.core import LINK, NEVER, Cause, Effect, NeedLink, Out, 
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.placement import StandIn
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.removal.causes import Unmet
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
-from ringgossip.protocol.replicas.removal.guard import LACKS_HOLDERS, Guard, Obstacle, Unmet, obstacle_text
+from ringgossip.protocol.replicas.removal.guard import LACKS_HOLDERS, Guard, Obstacle, obstacle_text
 from ringgossip.protocol.replicas.removal.keep_rules import KeepRules
 from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 
-_SOON = 2.0  # seconds until the next scan after `keep:` or a pin changed
+_SHORT_SCAN_DELAY = 2.0  # seconds until the next scan after `keep:` or a pin changed
 _TIMEOUT = 10.0  # seconds that holders have to answer
 _MAX_PENDING = 200  # evictions waiting for pledges at one time
-_SLICE = 200  # copies that could not be evicted, and that each scan judges again although nothing has changed
+_MAX_REJUDGED = 200  # copies that had to stay, and that each scan judges again although nothing has changed
 _MAX_DIALED = 3  # holders to connect to, if none is linked
 _REMEDIES: dict[Obstacle, str] = {
     Unmet.LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
@@ -82,7 +83,7 @@ class _Blocked(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Total:
+class _ShareSize:
     """The size of our share of one kind."""
 
     files: int = 0
@@ -119,7 +120,7 @@ class Eviction:
         self._pending: dict[bytes, _Pending] = {}  # evictions that wait for pledges, by version entry
         self._blocked: dict[Record, _Blocked] = {}  # copies that the last scan could not evict
         self._share: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
-        self._share_totals = Survey[dict[str, _Total]]()  # caches the result of `_add_up_share`
+        self._share_totals = Survey[dict[str, _ShareSize]]()  # caches the result of `_add_up_share`
         self._for_next_scan: dict[Record, None] = {}
         self._to_judge = Worklist[Record]()  # in the running scan
         self._batch_at = NEVER
@@ -152,12 +153,13 @@ class Eviction:
     def on_disk_measured(self, now: float) -> None:
         """Scan soon if the disk is about to stop receiving, or has stopped."""
         self._rebalancing.on_disk_measured()
-        if self._rules.limited_kinds and self._rules.is_crowded():
+        has_reached_keep_limit = bool(self._rules.limited_kinds)
+        if has_reached_keep_limit and self._rules.is_crowded():
             self._scan_in_about(_TIMEOUT, now)
 
     def on_pin_changed(self, now: float) -> None:
         """Schedule an eviction scan soon, because a pin has changed what `keep:` covers."""
-        self._scan_in_about(_SOON, now)
+        self._scan_in_about(_SHORT_SCAN_DELAY, now)
 
     def on_keep_reloaded(self, now: float) -> None:
         """Scan after a pause, because the user may be giving other holders a limit too.
@@ -169,7 +171,7 @@ class Eviction:
         if limits_games:
             pause = self._settings.evict_interval / 2
         else:
-            pause = _SOON
+            pause = _SHORT_SCAN_DELAY
         self._no_scan_before = now + pause
         self._scan_at = now + pause
 
@@ -205,8 +207,12 @@ class Eviction:
         They must not rely on each other, so only its keepers are asked, and their pledges are binding.
         """
         if removal.cause is Cause.SURPLUS:
-            return bool(self._rules.census_of(removal.record).releasing)  # Only if it is outranked.
+            return self._is_outranked(removal.record)
         return removal.cause is Cause.KEEP
+
+    def _is_outranked(self, record: Record) -> bool:
+        """Return whether some members give up a version, because they prefer other authors' of its name."""
+        return bool(self._rules.census_of(record).releasing)
 
     def _keepers(self, removal: RemoveCopy, holders: Iterable[PeerId]) -> list[PeerId]:
         """Return as few of the holders that rank before us as the guard needs; all if they are too few.
@@ -231,7 +237,7 @@ class Eviction:
 
     def _are_enough(self, removal: RemoveCopy, holders: Iterable[PeerId]) -> bool:
         """Return whether the pledges of these holders would be enough for an eviction by `keep:`."""
-        return self._guard.missing_for_keep(replace(removal, holders=tuple(holders))) is None
+        return self._guard.causes.unmet_for_keep(replace(removal, holders=tuple(holders))) is None
 
     def _ranked_before_us(self, record: Record, holders: Iterable[PeerId]) -> list[PeerId]:
         """Return the holders on which we may rely, the best keeper first.
@@ -389,13 +395,13 @@ class Eviction:
         self._keep.tick(now)
         self._growing.forget_idle(now)
         out = self._keep.persist()
-        part_of_share = list(islice(self._share, _SLICE))
+        part_of_share = list(islice(self._share, _MAX_REJUDGED))
         if not self._to_judge:  # Otherwise the evictions that are still to come may make enough room.
             soon_freed = self._bytes_kept_for_pledges(now)
             out += self._rebalancing.offer(part_of_share, self._would_relieve, soon_freed)
         self._to_judge.extend(self._keep.take_exceeding())
         self._to_judge.extend(self._for_next_scan)
-        self._to_judge.extend(islice(self._blocked, _SLICE))
+        self._to_judge.extend(islice(self._blocked, _MAX_REJUDGED))
         self._to_judge.extend(part_of_share)
         self._for_next_scan = {}
         self._batch_at = now
@@ -486,11 +492,11 @@ class Eviction:
             notes.append(problem("keep_reached", text, f"`ringgossip wait {quoted(kind)} NAME` fetches one"))
         return notes
 
-    def _add_up_share(self) -> dict[str, _Total]:
-        totals: dict[str, _Total] = {}
+    def _add_up_share(self) -> dict[str, _ShareSize]:
+        totals: dict[str, _ShareSize] = {}
         for record in self._share:
             if record.kind not in totals:
-                totals[record.kind] = _Total()
+                totals[record.kind] = _ShareSize()
             total = totals[record.kind]
             total.files += 1
             total.size += record.size
@@ -520,7 +526,7 @@ class Eviction:
             return _REMEDIES[obstacle]
         # They have too few other holders.
         advice = "add a node that wants it, "
-        if any(self._has_other_replica(record) for record in records[:_SLICE]):
+        if any(self._has_other_replica(record) for record in records[:_MAX_REJUDGED]):
             advice += "lower `copies`, "
         advice += "or let it expire with `retention:`; its author, leaving nodes and the bucket do not count"
         return advice

@@ -82,11 +82,15 @@ class GrowingFiles:
         is_delivered = any(rule.matches(record.kind, record.name) for rule in self._rules.settings.deliver)
         age = self._clock.wall(now) - record.life.published_at / 1000
         is_recent = 0 <= age < self._min_linger
-        return is_delivered and record.is_routine and is_recent
+        continues_file = record.is_routine
+        return is_delivered and continues_file and is_recent
 
     def keeps_replica(self, record: Record, now: float) -> bool:
         """Return whether a copy that exceeds `keep:` stays, because it grows and the disk still receives."""
-        return self._is_growing(record, now) and self._rules.fits(record.kind, growth=0)
+        return self._is_growing(record, now) and self._disk_accepts(record.kind)
+
+    def _disk_accepts(self, kind: str) -> bool:
+        return self._rules.fits(kind, growth=0)
 
     # --- at the disk's limit ----------------------------------------------------------------------
 

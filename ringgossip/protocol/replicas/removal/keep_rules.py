@@ -40,6 +40,7 @@ from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
 
 _CLOCK_TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead, or ours may go back
+_NOT_STORED: Final = 0  # in place of a first-seen time; storing it deletes the row
 # A claim is a reason to hold a copy (`holdings/claims.py`). A copy counts against `keep:` only if it has one
 # of these. An old version that stays only for `rollback`, or until a peer has downloaded it, does not count.
 _COUNTED_CLAIMS: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
@@ -70,10 +71,10 @@ class KeepRules:
         self._wall_ms = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
         # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
         self._first_seen: dict[ArtifactKey, dict[int, int]] = {}
-        self._persisted: dict[ArtifactKey, int] = {}  # the first-seen times that are on disk; 0: none
+        self._persisted: dict[ArtifactKey, int] = {}  # the first-seen times that are on disk
         self._windows: dict[str, _Windows] = {}  # by kind
-        self._built_for: object = None  # the settings on which they depend
-        self._unsorted = Worklist[bytes]()  # key hashes that new windows still lack
+        self._window_settings: object = None  # the settings for which the windows were built
+        self._to_insert = Worklist[bytes]()  # key hashes that new windows still lack
         self._needs_rescan = False  # We may have skipped a download that the complete windows allow.
         self._kinds_at_limit: dict[str, None] = {}  # the kinds whose windows have overflowed
         self._exceeding: dict[Record, None] = {}  # copies that have left their window since `take_exceeding`
@@ -103,8 +104,8 @@ class KeepRules:
             return
         settings = (keep_rules, wanted_kinds(me), me.filters, self._rules.settings.deliver)
         has_clock_gone_back = self._wall_ms < previous_time - _CLOCK_TOLERANCE
-        if settings != self._built_for or has_clock_gone_back:
-            self._built_for = settings
+        if settings != self._window_settings or has_clock_gone_back:
+            self._window_settings = settings
             self._rebuild(now)
         for kind, windows in self._windows.items():
             crossed_held = windows.held.advance(self._wall_ms)
@@ -141,10 +142,10 @@ class KeepRules:
             self._first_seen.get(key, {}).pop(record.sequence, None)
         if self._versions.visible(key) is not None:
             return []
-        stored_time = self._persisted.pop(key, 0)
-        if not stored_time:
+        stored_time = self._persisted.pop(key, _NOT_STORED)
+        if stored_time == _NOT_STORED:
             return []
-        return [flag_rows.store_first_seen(key, 0)]
+        return [flag_rows.store_first_seen(key, _NOT_STORED)]
 
     def _birth_time(self, record: Record) -> int:
         """Return the time from which a version ages, in Unix milliseconds.
@@ -177,8 +178,8 @@ class KeepRules:
                 continue
             if visible.kind not in kinds or visible.origin == self._name:
                 continue
-            first_seen = self._first_seen.get(key, {}).get(visible.sequence, 0)
-            if first_seen != self._persisted.get(key, 0):
+            first_seen = self._first_seen.get(key, {}).get(visible.sequence, _NOT_STORED)
+            if first_seen != self._persisted.get(key, _NOT_STORED):
                 self._persisted[key] = first_seen
                 out.append(flag_rows.store_first_seen(key, first_seen))
         return out
@@ -197,18 +198,18 @@ class KeepRules:
             self._needs_rescan = True  # The old windows may have excluded more.
         self._windows = {}
         self._kinds_at_limit = {}
-        self._unsorted = Worklist()
+        self._to_insert = Worklist()
         for kind in dict.fromkeys(rule.kind for rule in self._rules.settings.keep):
             keep_rules = self._keep_rules_of(kind)
             held = Window(keep_rules, self._wall_ms)
             expected = Window(keep_rules, self._wall_ms)
             self._windows[kind] = _Windows(held, expected)
-            self._unsorted.extend(self._catalog.key_hashes(kind))
-        self._sort_next_batch(now)
+            self._to_insert.extend(self._catalog.key_hashes(kind))
+        self._insert_next_batch(now)
         self._due = now
 
-    def _sort_next_batch(self, now: float) -> None:
-        for key_hash in self._unsorted.take(self._timing.scan_batch):
+    def _insert_next_batch(self, now: float) -> None:
+        for key_hash in self._to_insert.take(self._timing.scan_batch):
             record = self._catalog.in_memory(key_hash)
             if record is not None:
                 self.on_artifact_changed(record.key, now)
@@ -284,13 +285,13 @@ class KeepRules:
         """Fill new windows, announce the limits that are reached, and drop needless downloads."""
         if now < self._due:
             return []
-        self._sort_next_batch(now)
+        self._insert_next_batch(now)
         out = self._cancel_needless_downloads(now)
-        if self._unsorted or self._overtaken:
+        if self._to_insert or self._overtaken:
             self._due = now + self._timing.scan_pause
         else:
             self._due = NEVER
-        if self._needs_rescan and not self._unsorted:
+        if self._needs_rescan and not self._to_insert:
             self._needs_rescan = False
             self._rules.rescan(now)  # The windows are complete: reconsider the downloads that we skipped.
         kinds = self._kinds_to_announce()
@@ -301,7 +302,7 @@ class KeepRules:
     def _kinds_to_announce(self) -> tuple[str, ...]:
         """Return the kinds whose limits we announce as reached."""
         kinds = set(self._kinds_at_limit)
-        if self._unsorted:
+        if self._to_insert:
             kinds.update(self._rules.limited_kinds)  # The new windows may yet overflow: take nothing back.
         return tuple(sorted(kinds))
 
@@ -371,7 +372,7 @@ class KeepRules:
         if self._rules.settings.collects and KINDS[record.kind].has_games and not record.is_jsonl:
             # `collect:` must read each database once, to merge it. Its eviction is remembered after that.
             return False
-        if self._unsorted or record.kind not in self._windows:
+        if self._to_insert or record.kind not in self._windows:
             # We cannot tell until the windows are filled. `wake` then has the version reconsidered.
             self._needs_rescan = True
             return True
@@ -387,7 +388,7 @@ class KeepRules:
             self._count_lacking,
             count=sum(len(windows.expected.beyond) for windows in self._windows.values()),
             now=now,
-            situation=self._built_for,  # A change of the settings invalidates the cache at once.
+            situation=self._window_settings,  # A change of the settings invalidates the cache at once.
         )
 
     def _count_lacking(self) -> dict[str, int]:

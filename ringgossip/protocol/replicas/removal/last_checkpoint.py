@@ -75,7 +75,7 @@ class LastCheckpoints:
             replacements = self._replacements(record, newest)
             if not replacements:
                 return False
-            if self._ranks_allow_replacing(record, replacements[0]):
+            if self._leaves_complete_step(record, replacements[0]):
                 return True
             # The replacement lacks another rank's files, but a different checkpoint may be complete.
             return self._later_in_series(record, skip=()) is not None
@@ -88,7 +88,7 @@ class LastCheckpoints:
             return False
         return any(_is_later_save(record, held) for held in self._inventory.versions())
 
-    def _ranks_allow_replacing(self, record: Record, successor: Record) -> bool:
+    def _leaves_complete_step(self, record: Record, successor: Record) -> bool:
         """Return False if replacing `record` by `successor` would break up our complete step folder.
 
         We hold both ranks' files of `step-100/`, but only rank 0's of `step-200/`. Removing rank 0's old file
@@ -131,7 +131,7 @@ class LastCheckpoints:
             return cached.files
 
         # Each later call checks that the cached files are still here, so keep only a few of a large save.
-        files = self._named_save(withdrawal)[: len(successors)]
+        files = self._successor_save(withdrawal)[: len(successors)]
         is_named_save = bool(files)
         if not is_named_save:
             later = self._later_in_series(record, skip=names)
@@ -150,7 +150,7 @@ class LastCheckpoints:
         # `step-2` replaces `step-1`, but not itself.
         return all(self._can_replace(file, record) for file in search.files)
 
-    def _named_save(self, withdrawal: Record) -> list[Record]:
+    def _successor_save(self, withdrawal: Record) -> list[Record]:
         """Return the files of the save that a withdrawal names as its successor; none unless all are here."""
         # `save_of` picks a version of the name, and returns it followed by the files that it depends on. It
         # picks the withdrawal only if all its successors are here. Otherwise it picks our old copy, or
@@ -170,7 +170,7 @@ class LastCheckpoints:
         for candidate in self._inventory.of_series(record.series):
             if candidate.name in skip or not self._can_replace(candidate, record):
                 continue
-            if not self._ranks_allow_replacing(record, candidate):
+            if not self._leaves_complete_step(record, candidate):
                 continue
             if not candidate.life.partners:
                 return candidate  # Its save needs no other file.
@@ -187,7 +187,8 @@ class LastCheckpoints:
         folder was deleted: `life.folder_length` is then the length of that folder's path, and otherwise 0. So
         we wait while we download any other file that the author published before the withdrawal.
         """
-        if not newest.life.folder_length:
+        was_folder_deleted = newest.life.folder_length != 0
+        if not was_folder_deleted:
             return False
         for arriving, _ in self._inventory.partial.values():
             if arriving.origin != record.origin or arriving == record:
@@ -268,7 +269,8 @@ def _may_be_of_one_checkpoint(record: Record, other: Record) -> bool:
     added a file to each. `newest: N` then expires all but the last ones, which must be able to replace the
     others. So outside a mirror, the two files must also have the same top-level folder.
     """
-    if not record.life.partners:
+    was_saved_alone = not record.life.partners
+    if was_saved_alone:
         return False
     if other.life.published_at > record.life.published_at:
         return False

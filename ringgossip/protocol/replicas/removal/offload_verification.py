@@ -112,7 +112,9 @@ class OffloadVerification:
         """
         if check not in self._checks:
             self._checks.append(check)
-        holders = sorted(self._eligible_holders(check), key=lambda holder: self._rank(holder.peer, check))
+        holders = sorted(
+            self._eligible_holders(check), key=lambda holder: self._request_order(holder.peer, check)
+        )
         still_holding = {holder.peer for holder in holders}
         check.answers = {peer: granted for peer, granted in check.answers.items() if peer in still_holding}
         # The disks that have verified the version, or are expected to. No more than needed are asked.
@@ -151,7 +153,7 @@ class OffloadVerification:
             return []  # An earlier offer is being downloaded: wait for that copy.
         return self._offer(check, count)
 
-    def _rank(self, peer: PeerId, check: Check) -> tuple[bool, bool]:
+    def _request_order(self, peer: PeerId, check: Check) -> tuple[bool, bool]:
         """Return a holder's sort key: those that refused come last, and those already asked before others."""
         return check.has_refused(peer), peer not in check.asked
 

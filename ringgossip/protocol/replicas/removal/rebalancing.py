@@ -21,7 +21,8 @@ from ringgossip.protocol.policy.census import selects
 from ringgossip.wire.messages import Offer
 
 _PRIORITY: Final = "background"  # It tells these offers from those of repair.
-_MAX_RETURNED: Final = 100_000  # versions whose returns are remembered
+_MAX_REMEMBERED: Final = 100_000  # versions whose returns are remembered
+_MAX_RETURNS: Final = 2  # A version that was brought back this often is not evicted again.
 _COOLDOWN: Final = 86400.0  # seconds after a version's last return until its count starts over
 
 
@@ -71,8 +72,9 @@ class Rebalancing:
         freed_bytes = self._freed_bytes + soon_freed
         out: Out = []
         for record in share:
-            if self._rules.fits(record.kind, -freed_bytes):
-                continue  # That is enough room to receive this kind.
+            would_receive_again = self._rules.fits(record.kind, growth=-freed_bytes)
+            if would_receive_again:
+                continue
             if self._context.catalog.get(record.key) != record:
                 continue  # Only an artifact's newest version is moved.
             targets = [peer for peer in self._peers_with_room(record) if would_relieve(record, peer)]
@@ -107,7 +109,7 @@ class Rebalancing:
             self._accepted_bytes += record.size
         if offer.backup and self._context.flags.is_evicted(record):
             returns = _Returns(times=self._recent_returns(record, now) + 1, last_at=now)
-            put_newest(self._returned, record.hash, returns, _MAX_RETURNED)
+            put_newest(self._returned, record.hash, returns, _MAX_REMEMBERED)
         return True
 
     def keeps_returning(self, record: Record, now: float) -> bool:
@@ -115,7 +117,7 @@ class Rebalancing:
 
         Its author may have a higher `copies` than we do. Another eviction would only continue the loop.
         """
-        return self._recent_returns(record, now) >= 2
+        return self._recent_returns(record, now) >= _MAX_RETURNS
 
     def _recent_returns(self, record: Record, now: float) -> int:
         returns = self._returned.get(record.hash)
